@@ -14,9 +14,10 @@ from typing import Any
 
 from hpcai.comm import checks, deadlines
 from hpcai.comm.launch.launcher import launch
+from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.launch.programs import Program
 from hpcai.comm.transport.mpi import programs, ulfm
-from hpcai.comm.watchdog import findings, timeouts
+from hpcai.comm.watchdog import timeouts
 from hpcai.core.text import counted
 from hpcai.errors import RanksLost, UsageError
 
@@ -34,7 +35,7 @@ def of_job(MPI: Any) -> contextlib.AbstractContextManager[None]:
             found = programs.visible(MPI) or []
     if len(found) > 1:
         first = found[: checks.MAX_NAMED_RANKS]
-        shown = "; ".join(f"{findings.members(list(ranks))}: {name or 'a program'}" for name, ranks in first)
+        shown = "; ".join(f"{rank_ranges(ranks)}: {name or 'a program'}" for name, ranks in first)
         advice = f"The job has {len(found)} programs ({shown}); for this program's ranks alone call hpcai.init(program=NAME)"
     rank = MPI.COMM_WORLD.rank
     turn = next((rank - ranks[0] for _, ranks in found if rank in ranks), rank)

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import socket
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from hpcai.comm import checks
-from hpcai.comm.watchdog.watch import LEFT, RankAnswer
+from hpcai.comm.launch.naming import MAX_ENTRIES, host_list, rank_ranges
+from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer
+from hpcai.core.text import counted
+
+SILENT_HOSTS = 256
+"""How many names, or ranges of names, are shown of the hosts that give no answer. Users need them to exclude these hosts."""
 
 GROUPS = 16
 """How many different answers are shown; ranks with the same answer are shown together."""
@@ -21,9 +26,18 @@ def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
     return [
         rank
         for rank, answer in sorted(answers.items())
-        if rank in members
-        and (answer.snapshot is None or not any(call["path"] == path and call["waited_s"] for call in answer.snapshot["calls"]))
+        if rank in members and answer.state != UNASKED and not any(call["path"] == path for call in waits(answer))
     ]
+
+
+def waits(answer: RankAnswer) -> list[dict[str, Any]]:
+    """Return the calls in which a rank waits; none if it gave no answer."""
+    return [call for call in answer.snapshot["calls"] if call["waited_s"]] if answer.snapshot else []
+
+
+def is_silent(answer: RankAnswer) -> bool:
+    """Return whether a rank, or its host, was asked and gave no answer."""
+    return answer.snapshot is None and answer.state != UNASKED
 
 
 def seems_ended(answer: RankAnswer) -> bool:
@@ -34,76 +48,133 @@ def seems_ended(answer: RankAnswer) -> bool:
 
 
 def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: float) -> list[str]:
-    """Return lines that describe each rank, late ranks first, and advise the user."""
+    """Return lines that describe each rank, the likely causes first, and advise the user."""
     late = list(late)
-    groups = grouped(answers, late) + grouped(answers, [rank for rank in sorted(answers) if rank not in late])
-    lines = [f"{checks.name_ranks(ranks)}: {text}" for text, ranks in groups[:GROUPS]]
+    by_host = has_other_hosts(answers.values())
+    groups = causes_first(answers, late)
+    lines = [f"{name(answers, ranks, by_host)}: {text}" for text, ranks in groups[:GROUPS]]
     if len(groups) > GROUPS:
         lines.append(f"and {len(groups) - GROUPS} other answers, not shown")
+    if _is_cut_off(answers):
+        lines.append("no other host could be reached: the cause may be this host's network, or a firewall between the nodes")
     alive = [rank for rank in late if answers[rank].snapshot is not None]
     if alive:
         lines.append(
-            f"{checks.name_ranks(alive)} answered, so {'they are' if len(alive) > 1 else 'it is'} alive; "
+            f"{rank_ranges(alive)} answered, so {'they are' if len(alive) > 1 else 'it is'} alive; "
             "if only slow, wait longer than "
             f"{timeout_s:g} s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
         )
     return lines
 
 
+def causes_first(answers: Mapping[int, RankAnswer], late: Sequence[int], short: bool = False) -> list[tuple[str, list[int]]]:
+    """Return `grouped` of the silent ranks, the late ranks, the ranks at work, and the rest.
+
+    A late rank may itself wait for a silent rank in another communicator.
+    """
+    is_late = set(late)
+    kinds: list[list[int]] = [[], [], [], []]
+    for rank, answer in sorted(answers.items()):
+        is_at_work = answer.snapshot is not None and not waits(answer)
+        kinds[[is_silent(answer), rank in is_late, is_at_work, True].index(True)].append(rank)
+    return [group for ranks in kinds for group in grouped(answers, ranks, short)]
+
+
+def has_other_hosts(answers: Iterable[RankAnswer]) -> bool:
+    """Return whether any of these ranks runs on another host than this process."""
+    return bool(_hosts(answers) - {socket.gethostname()})
+
+
+def name(answers: Mapping[int, RankAnswer], ranks: Sequence[int], by_host: bool) -> str:
+    """Return ranks as text, such as "ranks 128-255 on node1". by_host: whether their hosts are named."""
+    hosts = _hosts(answers[rank] for rank in ranks)
+    if not by_host or not hosts:
+        return rank_ranges(ranks)
+    names = host_list(hosts, SILENT_HOSTS if is_silent(answers[ranks[0]]) else MAX_ENTRIES)
+    where = names if len(hosts) == 1 else f"{counted(len(hosts), 'host')} ({names})"
+    return f"{rank_ranges(ranks)} on {where}"
+
+
+def _hosts(answers: Iterable[RankAnswer]) -> set[str]:
+    return {answer.process.host for answer in answers if answer.process is not None}
+
+
+def _is_cut_off(answers: Mapping[int, RankAnswer]) -> bool:
+    """Return whether several hosts took no connection, and only one host did."""
+    reached = _hosts(answer for answer in answers.values() if answer.reached)
+    unreached = _hosts(answer for answer in answers.values() if not answer.reached and answer.state in ("", SILENT_HOST))
+    return len(reached) == 1 and len(unreached - reached) > 1
+
+
 def grouped(answers: Mapping[int, RankAnswer], ranks: Iterable[int], short: bool = False) -> list[tuple[str, list[int]]]:
     """Return (text, ranks) for each different answer. Ranks that wait in the same call share a text, with their longest wait."""
-    groups: dict[str, tuple[list[int], float]] = {}
+    by_text: dict[str, list[int]] = {}
     for rank in ranks:
-        text, waited_s = _describe(answers[rank], short)
-        others, longest_s = groups.get(text, ([], 0.0))
-        groups[text] = ([*others, rank], max(waited_s, longest_s))
-    return [(text.replace("{waited}", f"{waited_s:.1f} s"), ranks) for text, (ranks, waited_s) in groups.items()]
+        by_text.setdefault(_describe(answers[rank], short), []).append(rank)
+    return [(_filled(text, [answers[rank] for rank in ranks]), ranks) for text, ranks in by_text.items()]
 
 
-def _describe(answer: RankAnswer, short: bool) -> tuple[str, float]:
-    """Return one rank's answer as text, with the placeholder {waited}, and the seconds that the rank has waited."""
+def _filled(text: str, answers: list[RankAnswer]) -> str:
+    """Return a text of `_describe` for these answers, without placeholders."""
+    if waits(answers[0]):
+        longest_s = max(waits(answer)[0]["waited_s"] for answer in answers)
+        return text.replace("{waited}", f"{longest_s:.1f} s")
+    if answers[0].snapshot is not None:
+        return text
+    process = answers[0].process
+    subject = f"process {process.pid} on {process.host}" if process else "its process"
+    host = process.host if process else "its host"
+    if len(answers) > 1:
+        subject = "each rank's process"
+    if len(_hosts(answers)) > 1:
+        host = "each host"
+    return text.format(subject=subject, host=host)
+
+
+def _describe(answer: RankAnswer, short: bool) -> str:
+    """Return one rank's answer as text, with the placeholders {waited}, {subject} and {host}."""
     snapshot = answer.snapshot
     if snapshot is None:
-        return _describe_silent(answer), 0.0
-    waits = [call for call in snapshot["calls"] if call["waited_s"]]
+        return _describe_silent(answer)
     stack = snapshot["stacks"][0][1] if snapshot["stacks"] else []
-    if waits:
-        call = waits[0]
-        return f"waiting {{waited}} in {call['text']} of {members(call['ranks'])} at {call['place']}", call["waited_s"]
+    if calls := waits(answer):
+        return f"waiting {{waited}} in {_name_call(calls[0])}"
     if short and snapshot["calls"]:
-        call = snapshot["calls"][0]
-        return f"alive, in {call['text']} of {members(call['ranks'])} at {call['place']}", 0.0
+        return f"alive, in {_name_call(snapshot['calls'][0])}"
     if short:
-        return f"alive and at work at {stack[0] if stack else 'an unknown place'}", 0.0
+        return f"alive and at work at {stack[0] if stack else 'an unknown place'}"
     text = f"alive and at work (collectives called so far: {snapshot['made']:,})"
-    for name, lines in snapshot["stacks"]:
-        text += f"\n  in {name}: " + "\n    called by ".join(lines)
-    return text, 0.0
+    for thread, lines in snapshot["stacks"]:
+        text += f"\n  in {thread}: " + "\n    called by ".join(lines)
+    return text
 
 
-def members(ranks: list[int]) -> str:
-    """Return the ranks of a communicator as text; consecutive numbers as a range."""
-    if len(ranks) > 2 and ranks == list(range(ranks[0], ranks[-1] + 1)):
-        return f"ranks {ranks[0]}-{ranks[-1]}"
-    return checks.name_ranks(ranks)
+def _name_call(call: Mapping[str, Any]) -> str:
+    return f"{call['text']} of {call['ranks']} at {call['place']}"
 
 
 def _describe_silent(answer: RankAnswer) -> str:
     """Describe the probable state of a rank that gave no answer."""
-    process, state = answer.process, answer.state
-    subject = f"process {process.pid} on {process.host}" if process is not None else "its process"
+    state = answer.state
+    if state == UNASKED:
+        return "not asked: the report's time ran out"
     if state in ("T", "t"):
-        return f"frozen: {subject} is stopped (state {state}, as by SIGSTOP)"
+        return f"frozen: {{subject}} is stopped (state {state}, as by SIGSTOP)"
     if state == LEFT:
-        return f"ended: {subject} has called MPI_Finalize or reached the end of its program"
+        return "ended: {subject} has called MPI_Finalize or reached the end of its program"
     if state in ENDED:
-        return f"dead: {subject} has ended"
+        return "dead: {subject} has ended"
     if state == "D":
-        return f"frozen in I/O: {subject} waits for a device (state D)"
-    if process is not None and not process.port:
-        return f"silent: it could open no socket by which to answer{f'; {subject} is in state {state}' if state else ''}"
+        return "frozen in I/O: {subject} waits for a device (state D)"
+    if answer.process is not None and not answer.process.port:
+        known = f"; {{subject}} is in state {state}" if state not in ("", SILENT_HOST) else ""
+        return f"silent: it could open no socket by which to answer{known}"
+    if state == SILENT_HOST and answer.reached:
+        return "frozen or overloaded: {host} takes calls, but none of the ranks that were tried there answers"
+    if state == SILENT_HOST:
+        return "host down or unreachable: no connection to any of the ranks that were tried on {host}"
     if state:
-        return f"silent: {subject} lives (state {state}) but does not answer; native code may keep Python's lock"
+        return f"silent: {{subject}} lives (state {state}) but does not answer; native code may keep Python's lock"
     if answer.reached:
-        return f"frozen or overloaded: {process.host if process else 'its host'} takes calls, but {subject} does not answer"
-    return f"dead or unreachable: no connection to {subject}"
+        return "frozen or overloaded: {host} takes calls, but {subject} does not answer"
+    return "dead or unreachable: no connection to {subject}"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import itertools
+import math
 import os
 import sys
 import threading
@@ -16,6 +17,7 @@ from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple, TypeVar
 
 from hpcai.comm import checks
+from hpcai.comm.launch.naming import rank_ranges
 from hpcai.core.version import PACKAGE_DIR
 
 T = TypeVar("T")
@@ -131,7 +133,7 @@ def _describe_call(frame: FrameType, inner: Any) -> str:
     comm, x = values["self"], values.get("x")
     text = checks.describe(kind, x if hasattr(x, "dtype") else None, values.get("op", ""), values.get("root", 0), comm.calls)
     if inner is not comm and kind not in ("split", "split_by_node"):
-        text += f", now among {checks.name_ranks(list(inner.transport.ranks))} of them"
+        text += f", now among {rank_ranges(inner.transport.ranks)} of them"
     return text
 
 
@@ -152,9 +154,12 @@ timed_out: dict[int, tuple[float, dict[str, Any]]] = {}
 """For each thread whose wait has timed out, by identifier: the time of the timeout, and the call."""
 
 
-def record_timeout(call: ActiveCall) -> None:
-    """Record that this thread's call has timed out. For REPORT_TIMEOUT_FOR_S the thread is still reported as waiting."""
-    timed_out[threading.get_ident()] = (time.monotonic(), _as_json(call, call.transport.timeout_s))
+def record_timeout(call: ActiveCall, is_reporting: bool = False) -> None:
+    """Record that this thread's call has timed out. The thread is still reported as waiting: while it `is_reporting`, and
+    after that for REPORT_TIMEOUT_FOR_S.
+    """
+    since = math.inf if is_reporting else time.monotonic()
+    timed_out[threading.get_ident()] = (since, _as_json(call, call.transport.timeout_s))
 
 
 def snapshot(family: list[Any]) -> dict[str, Any]:
@@ -189,8 +194,9 @@ def _as_json(call: ActiveCall, waited_s: float) -> dict[str, Any]:
         "text": call.text,
         "place": call.location,
         "path": path,
-        "ranks": list(call.transport.ranks[:64]),
+        "ranks": rank_ranges(call.transport.ranks),
         "waited_s": waited_s,
+        "timeout_s": getattr(call.transport, "timeout_s", math.inf),
     }
 
 

@@ -10,12 +10,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from hpcai.comm import checks
-from hpcai.comm.watchdog import findings, stacks, watch
+from hpcai.comm.launch.naming import rank_ranges
+from hpcai.comm.watchdog import election, findings, stacks, watch
 from hpcai.core import environment
 from hpcai.errors import RankFailed, StallError, UsageError
 
@@ -31,8 +33,16 @@ ENDLESS_S = 1e7
 PATIENCE_S = 10.0
 """How long a waiting rank leaves the report to a lower rank that also waits."""
 
-LOWER = 8
-"""The number of lower ranks that a rank asks whether they also wait."""
+DUE_S = PATIENCE_S / 2
+"""A rank leaves the report to a lower rank whose wait times out within so many seconds."""
+
+FEW_RANKS = 32
+"""Up to so many ranks, each waiting rank makes a report of its own if the job has not ended after PATIENCE_S."""
+
+ELECTIONS = 9
+"""How often, at intervals of PATIENCE_S, a rank of a larger job checks that a lower rank reports, before it gives up."""
+
+LOWER = election.LOWER
 
 SUSPENDED_S = 1.0
 """The most that one pause between two polls counts as waiting. A wait polls many times a second, so a longer pause means that the
@@ -110,8 +120,7 @@ def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[in
     If ranks survive failures, the frozen ranks of this node are killed. All other ranks, slow ranks too, must meet in the
     recovery, since no rank may continue while a live rank could still write into its memory.
 
-    Otherwise the lowest waiting rank asks all ranks what they are doing, and ends the job. The other waiting ranks ask only if it
-    has not done so after PATIENCE_S. A rank also waits that long if a lower rank has already ended, perhaps after its own report.
+    Otherwise the lowest rank that times out, in any communicator, asks all ranks what they are doing, and ends the job.
     missing: returns the transport's ranks that did not arrive; it is used if no rank can be asked.
     """
     watcher, family = watch.of(transport), _family()
@@ -121,12 +130,21 @@ def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[in
         watch.kill_frozen(where)
         return RankFailed(f"rank {transport.ranks[transport.rank]} timed out after {transport.timeout_s:g} s in {where}")
     if watcher is None or call is None or call.comm is None:
-        return StallError(_headline(transport, activity, call, [transport.ranks[rank] for rank in missing()]))
-    stacks.record_timeout(call)
+        late = _world_ranks(transport, missing())
+        return StallError(_headline(transport, activity, call, rank_ranges(late) if late else ""))
+    stacks.record_timeout(call, is_reporting=True)
+    try:
+        return StallError(_report(watcher, transport, call, missing))
+    finally:
+        stacks.record_timeout(call)
+
+
+def _report(watcher: watch.Watch, transport: Any, call: stacks.ActiveCall, missing: Callable[[], Sequence[int]]) -> str:
+    """Return the text of a StallError, when it is this rank's turn."""
     late = _missing_in_memory(call.comm)
-    leads = _leads(watcher, call.comm, late)
-    if not leads:
-        time.sleep(PATIENCE_S)
+    leads = not _lower_rank_arrived(watcher, call.comm, late) and election.is_lowest(watcher, _is_due)
+    if not leads and not _takes_over(watcher):
+        return f"{_waited(transport, '', call)}; a lower rank has timed out too, and reports the cause"
     answers = watcher.ask_twice(range(watcher.size))
     if leads and any(findings.seems_ended(answers[rank]) for rank in range(watcher.rank)):
         time.sleep(PATIENCE_S)  # that rank may have reported, and the job may be about to end
@@ -134,18 +152,46 @@ def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[in
         late = [transport.ranks[call.peer]]
     elif not late:  # no shared memory, or all ranks arrived and one has stopped since
         late = findings.late(answers, call.comm)
-    if not any(watcher.processes[rank].port for rank in answers if rank != watcher.rank):
-        late = [transport.ranks[rank] for rank in missing()]  # nobody could be asked
-    lines = [_headline(transport, activity, call, late), *findings.report(answers, late, transport.timeout_s)]
-    if job_ranks := getattr(watcher, "job_ranks", ()):
-        lines.append(f"These ranks count from 0 in their communicator; in the job they are {findings.members(list(job_ranks))}")
-    return StallError("\n".join(lines))
+    if not any(_listens(answer) for rank, answer in answers.items() if rank != watcher.rank):
+        late = _world_ranks(transport, missing())  # nobody could be asked
+    whom = findings.name(answers, late, findings.has_other_hosts(answers.values())) if late else ""
+    lines = [_headline(transport, "", call, whom), *findings.report(answers, late, transport.timeout_s)]
+    if job_ranks := watcher.job_ranks:
+        lines.append(f"These ranks count from 0 in their communicator; in the job they are {rank_ranges(job_ranks)}")
+    return "\n".join(lines)
 
 
-def _headline(transport: Any, activity: str, call: stacks.ActiveCall | None, late: Sequence[int]) -> str:
+def _takes_over(watcher: watch.Watch) -> bool:
+    """Wait for a lower rank's report to end the job. If it does not, return whether this rank makes a report."""
+    for _ in range(ELECTIONS):
+        time.sleep(PATIENCE_S)
+        if watcher.size <= FEW_RANKS or election.is_lowest(watcher, _is_due):
+            return True
+    return False
+
+
+def _is_due(call: dict[str, Any]) -> bool:
+    """Return whether another rank's wait has timed out, or soon will."""
+    return call["timeout_s"] - call["waited_s"] <= DUE_S
+
+
+def _listens(answer: watch.RankAnswer) -> bool:
+    return answer.process is not None and bool(answer.process.port)
+
+
+def _headline(transport: Any, activity: str, call: stacks.ActiveCall | None, late: str) -> str:
+    whom = f"{late}, which did not come" if late else "a message, though all ranks wait"
+    return f"{_waited(transport, activity, call)} for {whom}"
+
+
+def _waited(transport: Any, activity: str, call: stacks.ActiveCall | None) -> str:
     where = activity if call is None else f"{call.text} at {call.location}"
-    whom = f"{checks.name_ranks(list(late))}, which did not come" if late else "a message, though all ranks wait"
-    return f"rank {transport.ranks[transport.rank]} waited {transport.timeout_s:g} s in {where} for {whom}"
+    return f"rank {transport.ranks[transport.rank]} waited {transport.timeout_s:g} s in {where}"
+
+
+def _world_ranks(transport: Any, ranks: Sequence[int]) -> list[int]:
+    """Return the world ranks of a transport's ranks."""
+    return [transport.ranks[rank] for rank in ranks]
 
 
 def _family() -> list[Any]:
@@ -155,19 +201,12 @@ def _family() -> list[Any]:
 def _missing_in_memory(comm: Any) -> list[int] | None:
     """Return the world ranks that have not arrived; None without shared memory."""
     missing = comm.missing()
-    return None if missing is None else [comm.transport.ranks[rank] for rank in missing]
+    return None if missing is None else _world_ranks(comm.transport, missing)
 
 
-def _leads(watcher: watch.Watch, comm: Any, late: Sequence[int] | None) -> bool:
-    """Return whether this rank is the lowest that waits in this communicator.
-
-    If the LOWER lowest ranks are all late, no higher rank leads, so that not every rank has to ask the lower ranks.
-    """
-    lower = sorted(rank for rank in comm.transport.ranks if rank < watcher.rank)
-    if late is not None:
-        return all(rank in late for rank in lower)
-    answers = watcher.ask(lower[:LOWER])
-    return len(findings.late(answers, comm)) == len(lower)
+def _lower_rank_arrived(watcher: watch.Watch, comm: Any, late: Sequence[int] | None) -> bool:
+    """Return whether shared memory shows that a lower rank waits in this communicator, which saves all questions."""
+    return late is not None and any(rank < watcher.rank and rank not in late for rank in comm.transport.ranks)
 
 
 def start_watchdog(world: Any) -> None:
@@ -197,6 +236,11 @@ def warning_s() -> float:
     return max(1.0, min(WARNING_S, timeout_s() / 10))
 
 
+def _would_warn(comm: Any, call: dict[str, Any]) -> bool:
+    """Return whether another rank's wait is in this communicator too, or is long enough for a warning to come soon."""
+    return call["timeout_s"] < ENDLESS_S and (call["path"] == list(comm.path) or call["waited_s"] > warning_s() / 2)
+
+
 class _Warnings:
     """Prints one line for each stall, on the lowest rank that waits."""
 
@@ -224,21 +268,24 @@ class _Warnings:
 
     def _warn(self, comm: Any) -> None:
         late = _missing_in_memory(comm)
-        if not _leads(self.watcher, comm, late):
+        if _lower_rank_arrived(self.watcher, comm, late) or not election.is_lowest(self.watcher, partial(_would_warn, comm)):
             return
         answers = self.watcher.ask(comm.transport.ranks if late is None else late)
         if late is None:
-            late = [rank for rank in findings.late(answers, comm) if self.watcher.processes[rank].port]
+            late = [rank for rank in findings.late(answers, comm) if _listens(answers[rank])]
+        shown = {rank: answers[rank] for rank in late}
+        if any(map(findings.waits, shown.values())):  # they wait for the cause, which may be outside this communicator
+            everyone = self.watcher.ask(range(self.watcher.size))
+            shown |= {rank: answer for rank, answer in everyone.items() if findings.is_silent(answer) and _listens(answer)}
         since, call = comm.waiting_since, self._call(comm)
         if not late or not since or call is None:
             return  # the late ranks have arrived
-        details = "; ".join(
-            f"{checks.name_ranks(ranks)}: {text}"
-            for text, ranks in findings.grouped(answers, late, short=True)[: checks.MAX_NAMED_RANKS]
-        )
+        by_host = len({process.host for process in self.watcher.processes.values()}) > 1
+        groups = findings.causes_first(shown, late, short=True)[: checks.MAX_NAMED_RANKS]
+        details = "; ".join(f"{findings.name(shown, ranks, by_host)}: {text}" for text, ranks in groups)
         waited_s = time.monotonic() - since
         print(
-            f"hpcai: {checks.name_ranks(late)} kept others waiting for {waited_s:.0f} s in {call.text} at {call.location}. "
+            f"hpcai: {rank_ranges(late)} kept others waiting for {waited_s:.0f} s in {call.text} at {call.location}. "
             f"{details}. {'It counts as failed' if policy.is_rank_failure else 'The job ends'} "
             f"when a wait reaches {comm.transport.timeout_s:g} s.",
             file=sys.stderr,

@@ -3,6 +3,10 @@
 Answers go over TCP, not MPI, since MPI may be what hangs. A question is 32 bytes: a digest of the answering side's challenge
 under a key that rank 0 draws and MPI distributes. A peer without the key gets no answer. An answer is JSON of limited length.
 In a job that encrypts, the key, questions and answers travel over TLS.
+
+A rank asks the ranks of its own node itself. For another node it asks one contact there (directory.py), which asks its node and
+sees the states of its processes. If that contact is silent, the next one is tried.
+
 Every step has a timeout, so a report takes seconds even if ranks are dead. Between questions the thread sleeps; every few seconds
 it checks whether this rank has waited long enough for a warning.
 
@@ -23,28 +27,44 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any
 
+from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.launch import identity, keyed
 from hpcai.comm.launch.host import Process, process_state, this_process
-from hpcai.comm.watchdog import stacks
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.watchdog import askers, directory, stacks
+from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, packed, unpacked
 
 CONNECT_S, ANSWER_S, QUESTION_S, REPORT_S = 0.5, 1.0, 0.3, 3.0
-"""The timeouts of connecting to an address, of an answer, of a question that has begun, and of asking all ranks."""
+"""The timeouts of connecting to an address, of an answer, of a question that has begun, and of all of these for one rank."""
 
 AGAIN_S = 4.0
 """The timeout of the second question to live ranks that gave no answer: on a busy machine a second is short."""
 
-ASKERS, BACKLOG = 32, 128
-"""The number of ranks that are asked at the same time, and the listener's backlog."""
+SURVEY_S = 30.0
+"""The timeout of asking many ranks. 1,000 nodes that are all silent take about 24 s."""
+
+ASKERS = 128
+"""The number of ranks or nodes that are asked at the same time."""
+
+BACKLOG = 128
+
+RELAYS = 16
+"""The number of questions for its node that a contact works on at the same time. Further ones wait."""
+
+RELAY = "relay"
+"""The kind of question that asks for ranks of the answering rank's node."""
+
+LENGTH_BYTES = 4
+
+NODE_BYTES = 1 << 22
+"""The longest answer for a node."""
 
 ANSWER_BYTES = 1 << 16
 STOPPED = ("T", "t")
 """The kernel's letters for a process that was stopped, as by SIGSTOP or a debugger."""
-
-LEFT = "left"
-"""The state of a rank that has told this rank of its program's end."""
 
 RECHECK_S, ENDING_S = 1.0, 2.0
 """The delay before frozen ranks are checked again, and how long to wait for killed ranks to end."""
@@ -53,39 +73,25 @@ LATE_S = 0.25
 """A process that oversleeps by this many seconds may have been stopped itself."""
 
 
-class RankAnswer(NamedTuple):
-    """The outcome of asking a rank.
-
-    snapshot: its answer (stacks.snapshot), or None. reached: whether its host accepted the connection. state: its process's
-    state, if known.
-    """
-
-    snapshot: dict[str, Any] | None
-    reached: bool = False
-    state: str = ""
-    process: Process | None = None
-
-
 class Watch:
     """The watchdog of one process: it answers other ranks' questions, and asks them.
 
+    processes: the ranks whose addresses this rank knows.
     left: for each rank that has told of its end, its number of calls on each communicator, by the communicator's path.
     job_ranks: each rank's number in MPI_COMM_WORLD, if they differ.
     """
 
-    def __init__(self, world: Any):
-        """Collective over `world`, a communicator."""
+    def __init__(self, world: Any, layout: NodeLayout | None = None):
+        """Collective over `world`, a communicator. layout: its nodes; without it every rank asks all others itself."""
+        self.layout = layout or NodeLayout.of_sizes([world.size])
         self.rank, self.size, self.closed = world.rank, world.size, threading.Event()
         self.family = world.family  # weak: a thread that outlives the program must not keep communicators
         self.listener = keyed.listener(BACKLOG)
         self.pid = os.getpid()
-        own_record = (
-            this_process(self.listener.getsockname()[1] if self.listener else 0),
-            secrets.token_bytes(keyed.DIGEST_BYTES),
-        )
-        records = world.transport.exchange(own_record)
-        self.processes: list[Process] = [process for process, _ in records]
-        self.key: bytes = records[0][1]
+        process = this_process(self.listener.getsockname()[1] if self.listener else 0)
+        secret = secrets.token_bytes(keyed.DIGEST_BYTES)
+        self.processes, self.key = directory.exchange(world.transport, self.layout, process, secret)
+        self._relays = threading.Semaphore(RELAYS)
         self.left: dict[int, dict[tuple[int, ...], int]] = {}
         self.job_ranks: Sequence[int] = ()
         self.look: Callable[[], float] = lambda: 0.2
@@ -123,27 +129,45 @@ class Watch:
                 except OSError:  # closed, or no more descriptors
                     self.closed.wait(0.1)
                     continue
-                with peer, contextlib.suppress(Exception):
+                with contextlib.suppress(Exception):
                     self._answer(peer)
 
     def _answer(self, peer: socket.socket) -> None:
-        peer.settimeout(QUESTION_S)
-        if not identity.encrypts():
-            self._answer_question(peer)
-            return
-        with identity.secured(peer, server_side=True) as secured:
-            self._answer_question(secured)
+        with contextlib.ExitStack() as connections:
+            connections.enter_context(peer).settimeout(QUESTION_S)
+            secured = connections.enter_context(identity.secured(peer, server_side=True))
+            if self._answer_question(secured):
+                connections.pop_all()
 
-    def _answer_question(self, peer: socket.socket) -> None:
+    def _answer_question(self, peer: socket.socket) -> bool:
+        """Return whether another thread has taken over the connection."""
         challenge = secrets.token_bytes(keyed.DIGEST_BYTES)
         peer.sendall(challenge)
         question = keyed.receive(peer, keyed.DIGEST_BYTES, ANSWER_S)
         if hmac.compare_digest(question, keyed.digest(self.key, challenge)):
-            snapshot = {"rank": self.rank, **stacks.snapshot(list(self.family))}
-            peer.sendall(json.dumps(snapshot).encode()[:ANSWER_BYTES])
+            peer.sendall(json.dumps(self._snapshot()).encode()[:ANSWER_BYTES])
+        elif hmac.compare_digest(question, keyed.digest(self.key, challenge + RELAY.encode())):
+            length = int.from_bytes(keyed.receive(peer, LENGTH_BYTES, ANSWER_S), "little")
+            request = json.loads(keyed.receive(peer, min(length, ANSWER_BYTES), ANSWER_S))
+            threading.Thread(target=self._relay, args=(peer, request), daemon=True, name="hpcai ask node").start()
+            return True
         elif hmac.compare_digest(question, keyed.digest(self.key, challenge + LEFT.encode())):
             rank, calls = json.loads(keyed.receive(peer, ANSWER_BYTES, ANSWER_S, whole=False))
             self.left[rank] = {tuple(path): count for path, count in calls}
+        return False
+
+    def _snapshot(self) -> dict[str, Any]:
+        return {"rank": self.rank, **stacks.snapshot(list(self.family))}
+
+    def _relay(self, peer: socket.socket, request: dict[str, Any]) -> None:
+        """Answer for ranks of this node. It has its own thread, since the watchdog's must keep answering meanwhile."""
+        with peer, self._relays, contextlib.suppress(Exception):
+            peer.settimeout(request["limit_s"])
+            peer.sendall(json.dumps(self._answer_for_node(request)).encode())
+
+    def _answer_for_node(self, request: dict[str, Any]) -> dict[str, Any]:
+        ranks = set(request["ranks"]).intersection(self.layout.nodes[self.layout.node_of(self.rank)])
+        return {"rank": self.rank, "node": packed(self.ask(sorted(ranks), request["limit_s"]))}
 
     def tell_end(self) -> None:
         """Tell the two neighbouring ranks, if they answer, that this rank makes no more calls.
@@ -169,52 +193,94 @@ class Watch:
         return any(calls.get(comm.path, comm.calls) < comm.calls for calls in ended)
 
     def ask(self, ranks: Iterable[int], limit_s: float = REPORT_S) -> dict[int, RankAnswer]:
-        """Ask these world ranks at the same time, and return within `limit_s` an answer for each, which may be empty."""
-        ranks = list(ranks)
-        answers = {rank: RankAnswer(None, process=self.processes[rank]) for rank in ranks}
-        with contextlib.suppress(RuntimeError):  # the interpreter is ending
-            pool = ThreadPoolExecutor(min(ASKERS, max(1, len(ranks))), thread_name_prefix="hpcai ask")
-            futures = {pool.submit(self._ask, rank, limit_s / 3): rank for rank in ranks}
-            for future in wait(futures, timeout=limit_s).done:
-                answers[futures[future]] = future.result()
-            pool.shutdown(wait=False, cancel_futures=True)
+        """Ask these world ranks at the same time, and return an answer for each, which may be empty. limit_s: for one rank."""
+        by_node: dict[int, list[int]] = {}
+        for rank in ranks:
+            by_node.setdefault(self.layout.node_of(rank), []).append(rank)
+        own = by_node.pop(self.layout.node_of(self.rank), [])
+        answers = {rank: RankAnswer(None, False, UNASKED, self.processes[rank]) for rank in own}
+        questions = [partial(self._ask_rank, rank, limit_s) for rank in own]
+        for node, members in by_node.items():
+            contact = self.processes[self.layout.nodes[node][0]]
+            answers.update(dict.fromkeys(members, RankAnswer(None, False, UNASKED, contact)))
+            questions.append(partial(self._ask_node, node, members, limit_s))
+        for found in askers.run(questions, ASKERS, SURVEY_S):
+            answers.update(found)
         return answers
 
     def ask_twice(self, ranks: Iterable[int]) -> dict[int, RankAnswer]:
         """Ask these ranks, and ask the live ranks that gave no answer once more, for AGAIN_S."""
         answers = self.ask(ranks)
-        silent = [rank for rank, answer in answers.items() if self._lives(answer)]
-        return answers | self.ask(silent, AGAIN_S) if silent else answers
+        again = self.ask([rank for rank, answer in answers.items() if _may_answer(answer)], AGAIN_S)
+        return answers | {rank: answer for rank, answer in again.items() if answer.snapshot or _says_more(answer, answers[rank])}
 
-    def _lives(self, answer: RankAnswer) -> bool:
-        """Return whether a rank that gave no answer may still give one."""
-        if answer.snapshot is not None or answer.process is None or not answer.process.port:
-            return False
-        return answer.reached or process_state(answer.process) not in ("", *STOPPED, "D", "X", "Z", "gone")
+    def _ask_rank(self, rank: int, limit_s: float) -> dict[int, RankAnswer]:
+        if rank == self.rank:
+            return {rank: RankAnswer(self._snapshot(), True, "", self.processes[rank])}
+        return {rank: self._question(rank, limit_s)}
 
-    def _ask(self, rank: int, answer_s: float = ANSWER_S) -> RankAnswer:
-        process, deadline, reached = self.processes[rank], time.monotonic() + 2 * answer_s, False
-        if process_state(process) in (*STOPPED, "Z", "gone"):
-            return RankAnswer(None, False, process_state(process), process)
+    def _ask_node(self, node: int, ranks: list[int], limit_s: float) -> dict[int, RankAnswer]:
+        """Ask ranks of another node through the first of its contacts that answers."""
+        silent = {}
+        for contact in directory.contacts(self.layout, node):
+            answer = self._question(contact, limit_s, ranks)
+            if answer.snapshot is not None:
+                return unpacked(answer.snapshot["node"], self.processes[contact])
+            silent[contact] = answer
+        if silent.keys() >= set(ranks):
+            return {rank: silent[rank] for rank in ranks}
+        reached = any(answer.reached or answer.state in STOPPED for answer in silent.values())
+        return dict.fromkeys(ranks, RankAnswer(None, reached, SILENT_HOST, self.processes[self.layout.nodes[node][0]]))
+
+    def _question(self, rank: int, limit_s: float, relayed: Sequence[int] = ()) -> RankAnswer:
+        """Ask a rank whose address is known: about itself, or about the `relayed` ranks of its node."""
+        process = self.processes[rank]
+        if (state := process_state(process)) in (*STOPPED, "Z", "gone"):
+            return RankAnswer(None, False, state, process)
         if rank in self.left:
             return RankAnswer(None, False, LEFT, process)
-        if rank == self.rank:
-            return RankAnswer({"rank": rank, **stacks.snapshot(list(self.family))}, True, "", process)
+        deadline = time.monotonic() + limit_s * 2 / 3
+        reached = False
         for address in process.seen_from(self.processes[self.rank]) if process.port else ():
             if reached or time.monotonic() > deadline:
                 break
-            with contextlib.suppress(OSError, ValueError):
-                with socket.create_connection((address, process.port), timeout=CONNECT_S) as plain:
-                    plain.settimeout(answer_s)
-                    reached = True  # if it times out now, its other addresses are not tried
-                    with identity.secured(plain) as peer:
-                        challenge = keyed.receive(peer, keyed.DIGEST_BYTES, answer_s)
-                        reached = False
-                        peer.sendall(keyed.digest(self.key, challenge))
-                        snapshot = json.loads(keyed.receive(peer, ANSWER_BYTES, answer_s, whole=False))
-                if snapshot["rank"] == rank:
-                    return RankAnswer(snapshot, True, "", process)
+            with contextlib.suppress(OSError, ValueError), socket.create_connection((address, process.port), CONNECT_S) as plain:
+                plain.settimeout(limit_s / 3)
+                try:
+                    reply = self._converse(plain, limit_s, relayed)
+                except TimeoutError:
+                    reached = True  # so its other addresses are not tried
+                    continue
+                if reply["rank"] == rank:
+                    return RankAnswer(reply, True, "", process)
         return RankAnswer(None, reached, process_state(process), process)
+
+    def _converse(self, plain: socket.socket, limit_s: float, relayed: Sequence[int]) -> dict[str, Any]:
+        """Return the reply to a question on a new connection. Raises: OSError, ValueError."""
+        with identity.secured(plain) as peer:
+            challenge = keyed.receive(peer, keyed.DIGEST_BYTES, limit_s / 3)
+            if not relayed:
+                peer.sendall(keyed.digest(self.key, challenge))
+                return json.loads(keyed.receive(peer, ANSWER_BYTES, limit_s / 3, whole=False))
+            request = json.dumps({"ranks": list(relayed), "limit_s": limit_s}).encode()
+            peer.sendall(
+                keyed.digest(self.key, challenge + RELAY.encode()) + len(request).to_bytes(LENGTH_BYTES, "little") + request
+            )
+            node_s = limit_s * (1 + ceil_div(len(relayed), ASKERS))
+            peer.settimeout(node_s)
+            return json.loads(keyed.receive(peer, NODE_BYTES, node_s, whole=False))
+
+
+def _may_answer(answer: RankAnswer) -> bool:
+    """Return whether a rank that gave no answer may still give one."""
+    if answer.snapshot is not None or answer.process is None or not answer.process.port:
+        return False
+    return answer.reached or answer.state not in ("", *STOPPED, "D", "X", "Z", "gone", LEFT, SILENT_HOST)
+
+
+def _says_more(second: RankAnswer, first: RankAnswer) -> bool:
+    """Return whether the second of two empty answers replaces the first."""
+    return first.state == UNASKED or second.state not in (UNASKED, SILENT_HOST)
 
 
 watch: Watch | None = None
@@ -231,7 +297,7 @@ def frozen() -> list[Process]:
     """Return the stopped processes on this node, among the watched processes and `spare_processes`."""
     return [
         process
-        for process in (*([] if watch is None else watch.processes), *spare_processes)
+        for process in (*([] if watch is None else watch.processes.values()), *spare_processes)
         if process_state(process) in STOPPED
     ]
 
@@ -270,7 +336,7 @@ def start(world: Any) -> Watch:
     """Start and return the watch of this communicator's ranks, which replaces any earlier watch. Collective."""
     global watch
     stop()
-    watch = Watch(world)
+    watch = Watch(world, world.layout)
     atexit.register(watch.close)
     return watch
 
@@ -294,7 +360,7 @@ def start_guest(world: Any) -> Watch:
     for guest in [guest for guest in guests if not guest.family]:
         guests.remove(guest)
         guest.close()
-    guests.append(Watch(world))
+    guests.append(Watch(world, world.layout))
     return guests[-1]
 
 

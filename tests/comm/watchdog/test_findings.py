@@ -6,15 +6,15 @@ import pytest
 
 from hpcai.comm.launch.host import Process
 from hpcai.comm.watchdog import findings
-from hpcai.comm.watchdog.watch import RankAnswer
+from hpcai.comm.watchdog.answers import SILENT_HOST, UNASKED, RankAnswer
 
 REMOTE = Process("node7", "boot", "pids", 4711, "99", 5000, ("10.0.0.7",))
 SILENT = REMOTE._replace(port=0)
 STACK = [f"program.py:{line} busy" for line in (10, 20)]
 
 
-def doing(text="allreduce of float64[3] (call 2)", ranks=(0, 1), waited_s=0.0, path=()):
-    return {"text": text, "place": "program.py:9 main", "path": list(path), "ranks": list(ranks), "waited_s": waited_s}
+def doing(text="allreduce of float64[3] (call 2)", ranks="ranks 0, 1", waited_s=0.0, path=()):
+    return {"text": text, "place": "program.py:9 main", "path": list(path), "ranks": ranks, "waited_s": waited_s}
 
 
 def answered(*calls, stacks=(("MainThread", STACK),), count=0):
@@ -51,6 +51,8 @@ def answered(*calls, stacks=(("MainThread", STACK),), count=0):
         ),
         (RankAnswer(None, True), "frozen or overloaded: its host takes calls, but its process does not answer"),
         (RankAnswer(None, False, "", REMOTE), "dead or unreachable: no connection to process 4711 on node7"),
+        (RankAnswer(None, False, UNASKED, REMOTE), "not asked: the report's time ran out"),
+        (RankAnswer(None, False, SILENT_HOST, SILENT), "silent: it could open no socket by which to answer"),
         (RankAnswer(None), "dead or unreachable: no connection to its process"),
     ],
 )
@@ -73,7 +75,7 @@ def test_a_rank_that_gave_no_answer(answer, words):
             None,
         ),
         (
-            answered(doing(waited_s=1.0, ranks=[4, 5, 6]), doing("barrier (call 9)", waited_s=3.0), stacks=()),
+            answered(doing(waited_s=1.0, ranks="ranks 4-6"), doing("barrier (call 9)", waited_s=3.0), stacks=()),
             "waiting 1.0 s in allreduce of float64[3] (call 2) of ranks 4-6 at program.py:9 main",
             None,
         ),
@@ -106,22 +108,6 @@ def test_a_rank_that_answered(answer, long, short):
     assert findings.grouped({0: answer}, [0], short=True) == [(short or long, [0])]
 
 
-@pytest.mark.parametrize(
-    "ranks, words",
-    [
-        ([0], "rank 0"),
-        ([0, 1], "ranks 0, 1"),
-        ([2, 3, 4], "ranks 2-4"),
-        ([2, 3, 5], "ranks 2, 3, 5"),
-        ([2, 4, 6], "ranks 2, 4, 6"),
-        (list(range(64)), "ranks 0-63"),
-        ([*range(8), 9], "ranks 0, 1, 2, 3, 4, 5, 6, 7 and 1 more"),
-    ],
-)
-def test_the_ranks_of_a_communicator(ranks, words):
-    assert findings.members(ranks) == words
-
-
 def test_ranks_that_say_the_same_stand_together_with_the_longest_wait():
     answers = {
         0: answered(doing(waited_s=1.0)),
@@ -141,6 +127,7 @@ def test_late_ranks_are_the_members_that_do_not_wait_in_this_communicator():
     waits = {"waited_s": 1.0, "path": (1, 0)}
     answers = {
         9: answered(),
+        6: RankAnswer(None, False, UNASKED),
         5: answered(doing(**waits)),
         4: answered(doing(path=(1, 0))),
         3: answered(doing(waited_s=1.0)),
@@ -148,22 +135,23 @@ def test_late_ranks_are_the_members_that_do_not_wait_in_this_communicator():
         1: answered(doing(path=(1, 0)), doing(waited_s=1.0), doing(**waits)),
         0: answered(),
     }
-    comm = SimpleNamespace(path=(1, 0), transport=SimpleNamespace(ranks=range(1, 6)))
+    comm = SimpleNamespace(path=(1, 0), transport=SimpleNamespace(ranks=range(1, 7)))
     assert findings.late(answers, comm) == [2, 3, 4]
 
 
-def test_the_report_begins_with_those_that_are_late_and_ends_with_advice():
+def test_the_report_begins_with_the_likely_causes_and_ends_with_advice(monkeypatch):
+    monkeypatch.setattr(findings.socket, "gethostname", lambda: "node7")
     answers = {0: answered(doing(waited_s=1.0)), 1: answered(stacks=()), 2: RankAnswer(None), 3: answered(stacks=())}
     waiting = "waiting 1.0 s in allreduce of float64[3] (call 2) of ranks 0, 1 at program.py:9 main"
     work, dead = "alive and at work (collectives called so far: 0)", "dead or unreachable: no connection to its process"
     advice = "if only slow, wait longer than 2.5 s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
     assert findings.report(answers, iter([1, 2, 3]), 2.5) == [
-        f"ranks 1, 3: {work}",
         f"rank 2: {dead}",
+        f"ranks 1, 3: {work}",
         f"rank 0: {waiting}",
         f"ranks 1, 3 answered, so they are alive; {advice}",
     ]
-    assert findings.report(answers, [2], 2.5) == [f"rank 2: {dead}", f"rank 0: {waiting}", f"ranks 1, 3: {work}"]
+    assert findings.report(answers, [2], 2.5) == [f"rank 2: {dead}", f"ranks 1, 3: {work}", f"rank 0: {waiting}"]
     assert findings.report(answers, [3], 2.5)[-1] == f"rank 3 answered, so it is alive; {advice}"
 
 
@@ -186,6 +174,8 @@ def test_only_so_many_different_answers_are_shown(more):
         (RankAnswer(None, False, "", REMOTE), True),
         (RankAnswer(None, False, "", SILENT), False),
         (RankAnswer(None), False),
+        (RankAnswer(None, False, UNASKED, REMOTE), False),
+        (RankAnswer(None, False, SILENT_HOST, REMOTE), False),
     ],
 )
 def test_which_ranks_seem_to_have_ended(answer, ended):

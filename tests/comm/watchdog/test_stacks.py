@@ -172,7 +172,7 @@ def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_
     snapshot = stacks.snapshot([own_comm, comm()])
     assert [name for name, _ in snapshot["stacks"]] == ["z", "MainThread", "a", "a thread"]
     assert snapshot["stacks"][1][1][0] == WHERE
-    call = {"text": "allreduce (call 5)", "place": WHERE, "path": [1, 0], "ranks": [0, 1, 2], "waited_s": 0.0}
+    call = {"text": "allreduce (call 5)", "place": WHERE, "path": [1, 0], "ranks": "ranks 0-2", "waited_s": 0.0, "timeout_s": 7.0}
     assert snapshot["calls"] == [call]
     assert snapshot["made"] == 10
 
@@ -183,7 +183,7 @@ def test_the_duration_of_a_wait_is_reported(running):
     running(MainThread=standing(MAIN, (COMMUNICATOR, "allreduce", own_comm)))
     snapshot = stacks.snapshot([])["calls"][0]
     assert 5 <= snapshot["waited_s"] < 60
-    assert snapshot["ranks"] == list(range(64))
+    assert snapshot["ranks"] == "ranks 0-99"
     own_comm.transport.waiting_since = now - 1000
     running(MainThread=standing(MAIN, (TRANSPORT, "wait", request(own_comm.transport))))
     snapshot = stacks.snapshot([])["calls"][0]

@@ -9,6 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.comm import deadlines
+from hpcai.comm.launch import host
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import timeouts
 from hpcai.comm.watchdog.watch import RankAnswer
 from hpcai.errors import RankFailed
@@ -291,16 +293,15 @@ def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
 @pytest.mark.parametrize("state, waits", [("gone", 1), ("S", 0)])
 def test_a_rank_delays_its_report_if_a_lower_rank_has_ended(monkeypatch, state, waits):
     """That rank may have reported the same stall a moment before, and the end of the job is on its way."""
-    answers = {0: RankAnswer(None, False, state), 1: RankAnswer({"calls": [], "stacks": [], "made": 0}, True)}
-    places = [SimpleNamespace(port=1)] * 2
-    watched = SimpleNamespace(
-        rank=1, size=2, family=(), processes=places, ask=lambda lower: {0: answers[0]}, ask_twice=lambda _: answers
-    )
+    process = host.this_process(1)
+    answers = {0: RankAnswer(None, False, state, process), 1: RankAnswer({"calls": [], "stacks": [], "made": 0}, True)}
+    watched = SimpleNamespace(rank=1, size=2, family=(), job_ranks=(), layout=NodeLayout("aa"))
+    watched.ask = watched.ask_twice = lambda _: answers
     comm = SimpleNamespace(path=(), transport=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0), missing=lambda: None)
     call = SimpleNamespace(comm=comm, peer=None, text="allreduce", location="program.py:1")
     slept = []
     monkeypatch.setattr(timeouts.watch, "watch", watched)
-    monkeypatch.setattr(timeouts, "stacks", SimpleNamespace(current=lambda *_: call, record_timeout=lambda _: None))
+    monkeypatch.setattr(timeouts, "stacks", SimpleNamespace(current=lambda *_: call, record_timeout=lambda *_, **__: None))
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic))
     assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(
         timeouts.stall_error(comm.transport, "", list)

@@ -1,12 +1,14 @@
 """The warning of a long wait and the report at its timeout, with a fake watchdog; test_stall.py uses real processes."""
 
+import socket
 import threading
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from hpcai.comm.watchdog import stacks, timeouts, watch
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.watchdog import election, stacks, timeouts, watch
 from hpcai.errors import RankFailed, StallError, UsageError
 
 
@@ -38,16 +40,18 @@ def member(rank, ranks=(0, 2, 4, 6), missing=None, waiting_since=0.0, calls=3, p
     return SimpleNamespace(transport=transport, missing=lambda: missing, waiting_since=waiting_since, calls=calls, path=path)
 
 
-def waits(comm):
+def waits(comm, waited_s=3.0, timeout_s=8.0):
     """The answer of a rank that waits in this communicator."""
-    call = {"text": "barrier (call 1)", "place": "p.py:1 main", "path": list(comm.path), "ranks": [0, 2], "waited_s": 3.0}
+    call = {"text": "barrier (call 1)", "place": "p.py:1 main", "path": list(comm.path), "ranks": "ranks 0, 2"}
+    call |= {"waited_s": waited_s, "timeout_s": timeout_s}
     return watch.RankAnswer({"calls": [call], "stacks": [], "made": 1}, True, "", PLACE)
 
 
-PLACE = SimpleNamespace(host="node", pid=77, port=5000)
+HOST = socket.gethostname()
+PLACE = SimpleNamespace(host=HOST, pid=77, port=5000)
 WORKS = watch.RankAnswer({"calls": [], "stacks": [["MainThread", ["p.py:9 busy"]]], "made": 1}, True, "", PLACE)
 DEAD = watch.RankAnswer(None, False, "gone", PLACE)
-SILENT = watch.RankAnswer(None, False, "S", SimpleNamespace(host="node", pid=77, port=0))
+SILENT = watch.RankAnswer(None, False, "S", SimpleNamespace(host=HOST, pid=77, port=0))
 
 
 class Watched:
@@ -55,7 +59,9 @@ class Watched:
 
     def __init__(self, rank, comm, answers=()):
         self.rank, self.size, self.comm, self.answers, self.asked = rank, 8, comm, dict(answers), []
-        self.processes = [self.answers.get(rank, WORKS).process for rank in range(8)]
+        self.processes = {rank: self.answers.get(rank, WORKS).process for rank in range(8)}
+        self.layout = NodeLayout.of_sizes([8])
+        self.job_ranks = ()
         self.family = [comm]
 
     def ask_twice(self, ranks):
@@ -72,32 +78,45 @@ def test_missing_ranks_are_named_by_their_world_ranks():
     assert timeouts._missing_in_memory(member(2)) is None
 
 
+@pytest.mark.parametrize("late, arrived", [([0, 2], False), ([0], True), ([6], True), (None, False)])
+def test_shared_memory_may_show_that_a_lower_rank_waits(late, arrived):
+    assert timeouts._lower_rank_arrived(SimpleNamespace(rank=4), member(4), late) is arrived
+
+
 @pytest.mark.parametrize(
-    "rank, late, answers, leads, queried",
+    "rank, answers, leads, queried",
     [
-        (0, [2], {}, True, []),
-        (4, [0, 2], {}, True, []),
-        (4, [0], {}, False, []),
-        (4, [6], {}, False, []),
-        (0, None, {}, True, [[]]),
-        (4, None, {}, False, [[0, 2]]),
-        (4, None, {0: WORKS}, False, [[0, 2]]),
-        (4, None, {0: WORKS, 2: DEAD}, True, [[0, 2]]),
+        (0, {}, True, []),
+        (3, {}, False, [[2]]),
+        (3, {2: WORKS}, False, [[2], [0, 1]]),
+        (3, {0: WORKS, 1: SILENT, 2: DEAD}, True, [[2], [0, 1]]),
+        (1, {0: waits(member(0, path=(9,)))}, False, [[0]]),
+        (1, {0: waits(member(0), waited_s=2.0)}, True, [[0]]),
+        (1, {0: waits(member(0), timeout_s=timeouts.ENDLESS_S)}, True, [[0]]),
     ],
 )
-def test_the_lowest_rank_that_waits_leads(rank, late, answers, leads, queried):
-    comm = member(rank)
-    watched = Watched(rank, comm, answers)
-    assert timeouts._leads(watched, comm, late) is leads
+def test_the_lowest_rank_that_times_out_soon_leads(rank, answers, leads, queried):
+    watched = Watched(rank, member(0), answers)
+    assert election.is_lowest(watched, timeouts._is_due) is leads
     assert watched.asked == queried
 
 
-def test_of_many_lower_ranks_only_some_are_asked():
-    comm = member(20, range(30))
-    watched = Watched(20, comm, dict.fromkeys(range(8), WORKS))
-    watched.rank = 20
-    assert timeouts._leads(watched, comm, None) is False
-    assert watched.asked == [list(range(8))]
+@pytest.mark.parametrize("lower, naps, reports", [({}, timeouts.ELECTIONS, False), ({0: WORKS, 1: WORKS}, 1, True)])
+def test_in_a_large_job_a_rank_reports_only_if_no_lower_rank_does(at_limit, monkeypatch, lower, naps, reports):
+    monkeypatch.setattr(timeouts, "FEW_RANKS", 4)
+    comm = member(2, missing=[2])
+    watched = Watched(2, comm, lower)
+    error, slept = at_limit(comm, watched)
+    assert slept == [timeouts.PATIENCE_S] * naps
+    assert (list(range(8)) in watched.asked) == reports
+    assert ("for rank 4, which did not come" if reports else "a lower rank has timed out too") in str(error)
+
+
+def test_the_warning_names_a_silent_rank_for_which_the_late_ranks_wait(monkeypatch, capsys):
+    comm = member(0, waiting_since=100.0)
+    text = warn(monkeypatch, capsys, comm, Watched(0, comm, {4: waits(member(4, path=(9,))), 5: DEAD}))
+    assert text.startswith("hpcai: rank 4 kept others waiting")
+    assert f"main. rank 5: dead: process 77 on {HOST} has ended; rank 4: waiting 3.0 s in barrier" in text
 
 
 @pytest.mark.parametrize(
@@ -180,10 +199,10 @@ def test_the_warning_says_who_keeps_whom_waiting(monkeypatch, capsys, outlived, 
     watched = Watched(0, comm, {4: WORKS, 6: DEAD})
     assert warn(monkeypatch, capsys, comm, watched) == (
         "hpcai: ranks 4, 6 kept others waiting for 12 s in barrier (call 1) at p.py:1 main. "
-        "rank 4: alive and at work at p.py:9 busy; rank 6: dead: process 77 on node has ended. "
+        f"rank 6: dead: process 77 on {HOST} has ended; rank 4: alive and at work at p.py:9 busy. "
         f"{end} when a wait reaches 8 s.\n"
     )
-    assert watched.asked == ([[4, 6]] if missing else [[], [0, 2, 4, 6]])
+    assert watched.asked == ([[4, 6]] if missing else [[0, 2, 4, 6]])
 
 
 @pytest.mark.parametrize("why", ["another leads", "they came", "the wait ended", "the call ended", "only those that cannot say"])
@@ -258,8 +277,7 @@ def test_if_no_rank_can_be_asked_the_transport_names_the_missing_ranks(at_limit)
     watched = Watched(0, comm, dict.fromkeys(range(1, 8), SILENT))
     error, _ = at_limit(comm, watched, missing=lambda: [1, 2])
     assert "for ranks 2, 4, which did not come" in str(error)
-    watched.processes[0] = SimpleNamespace(port=0)
-    watched.processes[5] = PLACE
+    watched.answers[5] = WORKS
     assert "for rank 6, which did not come" in str(at_limit(comm, watched)[0])
 
 

@@ -1,6 +1,5 @@
 """Asking and answering, among ranks as threads of this process: each has a watch with a port of its own."""
 
-import contextlib
 import json
 import os
 import signal
@@ -16,8 +15,10 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.launch import host, keyed
-from hpcai.comm.watchdog import findings, stacks, watch
+from hpcai.comm.watchdog import askers, findings, stacks, watch
+from hpcai.comm.watchdog.answers import SILENT_HOST, UNASKED
 from tests.command import environment, wait_for
+from tests.nodes import on_nodes
 
 
 def watching(size, program):
@@ -100,17 +101,19 @@ def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
         ({}, "gone", False),
         ({"reached": True}, "", True),
         ({}, "", False),
+        ({}, UNASKED, True),
+        ({}, SILENT_HOST, False),
+        ({"reached": True}, SILENT_HOST, True),
         ({"process": None}, "R", False),
         ({"snapshot": {}}, "R", False),
     ],
 )
-def test_only_ranks_that_may_still_answer_are_asked_again(changes, state, twice, monkeypatch):
+def test_only_ranks_that_may_still_answer_are_asked_again(changes, state, twice):
     asking = SimpleNamespace(ask=lambda ranks, limit_s=0.0: questions.append(ranks) or dict.fromkeys(ranks, answer))
-    asking._lives = lambda candidate: watch.Watch._lives(asking, candidate)
-    answer, questions = watch.RankAnswer(None, process=host.this_process(1))._replace(**changes), []
-    monkeypatch.setattr(watch, "process_state", lambda place: state)
+    answer = watch.RankAnswer(None, False, state, host.this_process(1))._replace(**changes)
+    questions = []
     assert watch.Watch.ask_twice(asking, [3]) == {3: answer}
-    assert questions == ([[3], [3]] if twice else [[3]])
+    assert questions == ([[3], [3]] if twice else [[3], []])
 
 
 def test_where_no_socket_can_be_opened_the_rank_is_silent(monkeypatch):
@@ -216,7 +219,7 @@ def test_a_frozen_process_that_has_already_ended_is_no_error(monkeypatch):
     place = host.this_process(1)
     monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda s: None))
     monkeypatch.setattr(watch, "process_state", lambda place: next(states, "gone"))
-    monkeypatch.setattr(watch, "watch", SimpleNamespace(processes=[place]))
+    monkeypatch.setattr(watch, "watch", SimpleNamespace(processes={1: place}))
     monkeypatch.setattr(watch, "spare_processes", [])
     monkeypatch.setattr(watch.os, "kill", kill)
     assert watch.kill_frozen("a try") == [place]
@@ -261,17 +264,13 @@ def test_the_watchdog_checks_waits_even_without_a_socket(serving, fails, pause_s
 
 
 def test_between_checks_the_watchdog_answers_and_survives_errors(serving):
-    class Peer(contextlib.nullcontext):
-        def __exit__(self, *error):
-            serving.limits.append("closed")
-
     def accept(after_s, action):
         serving.clock += after_s
         if isinstance(action, Exception):
             raise action
         return action, "address"
 
-    good, bad = Peer("good"), Peer("bad")
+    good, bad = "good", "bad"
     came = iter(
         [(0.5, good), (0.25, OSError("no more descriptors")), (0.25, bad), (5.0, TimeoutError()), (2.0, good), (9.0, good)]
     )
@@ -285,23 +284,61 @@ def test_between_checks_the_watchdog_answers_and_survives_errors(serving):
     serving.listener = SimpleNamespace(settimeout=serving.limits.append, accept=lambda: accept(*next(came)))
     serving._serve()
     assert serving.answered == [good, bad, good]
-    assert serving.limits == pytest.approx([2.0, "closed", 1.5, 1.15, "closed", 0.9, 2.0, "closed"])
+    assert serving.limits == pytest.approx([2.0, 1.5, 1.15, 0.9, 2.0])
     assert serving.looks == pytest.approx([64.0, 70.1, 72.1])
     assert serving.naps == [(64.75, 0.1)]
 
 
-def test_ranks_of_a_dead_host_cost_a_report_seconds_not_minutes():
-    def program(comm, watcher):
-        nowhere = watcher.processes[0]._replace(boot="elsewhere", addresses=("192.0.2.1", "192.0.2.2"))  # kept for documentation
-        watcher.processes = [nowhere] * 100
-        watcher.rank = -1
-        begin = time.monotonic()
-        answers = watcher.ask(range(100))
-        return answers, time.monotonic() - begin
+@pytest.mark.parametrize("hosts", ["aaaaabbbbbccccc", "abcabcabcabcabc"])
+def test_other_nodes_are_asked_through_a_contact_that_answers(hosts):
+    """Of node b the first contact has gone, of node c all three. Its other ranks would answer, but their ports are unknown."""
+    a, b, c = ([rank for rank, letter in enumerate(hosts) if letter == node] for node in "abc")
+    gone = [b[0], c[0], c[2], c[4]]
 
-    answers, seconds = watching(1, program)[0]
-    assert all(answer.snapshot is None for answer in answers.values())
-    assert seconds < watch.REPORT_S + 30  # of 100 s, if they were called one after the other
+    def program(comm):
+        watcher = watch.Watch(comm, comm.layout)
+        if comm.rank in gone:
+            watcher.close()
+        comm.barrier()
+        answers = watcher.ask_twice(range(comm.size)) if comm.rank == a[1] else None
+        comm.barrier()
+        watcher.close()
+        return answers, set(watcher.processes), watcher.key
+
+    answers, known, keys = zip(*on_nodes(hosts, program), strict=True)
+    assert len(set(keys)) == 1
+    for rank in a:
+        assert known[rank] == {*a, *b[::2], *c[::2], (rank - 1) % 15, rank + 1}
+    found = answers[a[1]]
+    assert sorted(rank for rank, answer in found.items() if answer.snapshot) == sorted([*a, *b[1:]])
+    assert found[b[0]].state in ("R", "S")  # its neighbor has seen the process
+    assert {found[rank].state for rank in c} == {SILENT_HOST}
+
+
+def test_a_rank_for_which_no_time_is_left_is_not_taken_for_dead(monkeypatch):
+    monkeypatch.setattr(watch, "SURVEY_S", 0.0)
+    answers = watching(3, lambda comm, watcher: watcher.ask_twice(range(3)))[0]
+    assert [answer.state for answer in answers.values()] == [UNASKED] * 3
+    assert not any(map(findings.seems_ended, answers.values()))
+
+
+def test_questions_run_together_on_a_limited_number_of_threads():
+    together = threading.Barrier(4, timeout=60)
+
+    def question():
+        together.wait()
+        return threading.current_thread()
+
+    used = askers.run([question] * 12, 4, 60)
+    assert (len(used), len(set(used))) == (12, 4)
+
+
+def test_without_threads_the_caller_asks(monkeypatch):
+    def refuse(thread):
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    assert askers.run([lambda: 1, lambda: 2], 4, 60) == [1, 2]
 
 
 FORKING = """
@@ -334,7 +371,12 @@ def test_a_closed_watch_leaves_no_thread():
 
 
 def test_a_rank_in_a_collective_that_does_not_wait_is_said_to_be_in_it():
-    doing = {"text": "allgather of float64[6] (call 1)", "place": "program.py:11 <module>", "ranks": [0, 1], "waited_s": 0.0}
+    doing = {
+        "text": "allgather of float64[6] (call 1)",
+        "place": "program.py:11 <module>",
+        "ranks": "ranks 0, 1",
+        "waited_s": 0.0,
+    }
     snapshot = {"calls": [doing], "stacks": [["MainThread", ["hpcai/comm/communicator.py:287 _collective"]]], "made": 1}
     groups = findings.grouped({1: watch.RankAnswer(snapshot, True)}, [1], short=True)
     assert groups == [("alive, in allgather of float64[6] (call 1) of ranks 0, 1 at program.py:11 <module>", [1])]

@@ -1,0 +1,66 @@
+"""The outcome of asking a rank, and the form in which a node's contact passes on the outcomes of its node."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from hpcai.comm.launch.host import Process
+
+LEFT = "left"
+"""The state of a rank that has told of its program's end."""
+
+UNASKED = "unasked"
+"""The state of a rank that was not asked, since the time ran out."""
+
+SILENT_HOST = "silent host"
+"""The state of all ranks of a node whose contacts gave no answer, if it has further ranks. Nothing is known of those."""
+
+
+class RankAnswer(NamedTuple):
+    """The outcome of asking a rank.
+
+    snapshot: its answer (stacks.snapshot), or None.
+    reached: whether its host accepted the connection.
+    state: its process's state if that is known, or one of the states above.
+    process: for a rank of another node that has answered or was not asked, that of the node's contact.
+    """
+
+    snapshot: dict[str, Any] | None
+    reached: bool = False
+    state: str = ""
+    process: Process | None = None
+
+
+def packed(answers: Mapping[int, RankAnswer]) -> list[dict[str, Any]]:
+    """Return the answers as JSON values. Ranks that do the same share the entry of the one that has waited longest."""
+    groups: dict[str, list[int]] = {}
+    for rank in sorted(answers, key=lambda rank: -_waited_s(answers[rank])):
+        groups.setdefault(_likeness(rank, answers[rank]), []).append(rank)
+    return [{"ranks": ranks, **answers[ranks[0]]._asdict()} for ranks in groups.values()]
+
+
+def unpacked(entries: list[dict[str, Any]], contact: Process) -> dict[int, RankAnswer]:
+    """Return the answers that `packed` has made on this contact's node."""
+    answers = {}
+    for entry in entries:
+        process = contact if entry["snapshot"] else Process(*entry["process"])
+        answer = RankAnswer(entry["snapshot"], entry["reached"], entry["state"], process)
+        answers.update(dict.fromkeys(entry["ranks"], answer))
+    return answers
+
+
+def _waited_s(answer: RankAnswer) -> float:
+    calls = answer.snapshot["calls"] if answer.snapshot else []
+    return max((call["waited_s"] for call in calls), default=0.0)
+
+
+def _likeness(rank: int, answer: RankAnswer) -> str:
+    """Return a text that is equal for ranks that a report describes alike. It shows no stacks of waiting ranks."""
+    if answer.snapshot is None:
+        return str(rank)
+    calls = [call | {"waited_s": bool(call["waited_s"])} for call in answer.snapshot["calls"]]
+    if _waited_s(answer):
+        return json.dumps(calls)
+    return json.dumps([calls, answer.snapshot["stacks"], answer.snapshot["made"]])

@@ -1,0 +1,43 @@
+"""The threads that ask many ranks at the same time."""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def run(questions: Sequence[Callable[[], T]], max_threads: int, limit_s: float) -> list[T]:
+    """Return the results of the questions that end within `limit_s`, in any order. Each question must have its own timeout.
+
+    Python's thread pools are of no use here: they refuse work once the program ends, when a rank may still wait for others.
+    """
+    deadline = time.monotonic() + limit_s
+    remaining = deque(questions)
+    results = queue.SimpleQueue[T]()
+
+    def work() -> None:
+        while time.monotonic() < deadline:
+            try:
+                question = remaining.popleft()
+            except IndexError:
+                return
+            results.put(question())
+
+    threads: list[threading.Thread] = []
+    while remaining and len(threads) < min(max_threads, len(questions)):
+        thread = threading.Thread(target=work, daemon=True, name="hpcai ask")
+        try:
+            thread.start()
+        except RuntimeError:  # a limit on threads, or the interpreter's end
+            work()
+            break
+        threads.append(thread)
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    return [results.get() for _ in range(results.qsize())]

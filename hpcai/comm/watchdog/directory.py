@@ -1,0 +1,64 @@
+"""The addresses that a rank's watchdog knows: those of its node's ranks, of a few contacts on every other node, and of its two
+neighbors in the order of ranks. So a rank's records grow with the number of nodes.
+"""
+
+from __future__ import annotations
+
+import operator
+from typing import Any, NamedTuple
+
+from hpcai.comm.launch.host import Process
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.transport import tree
+
+
+class WatchDirectory(NamedTuple):
+    """processes: by rank. key: rank 0's secret, which authenticates questions."""
+
+    processes: dict[int, Process]
+    key: bytes
+
+
+class _Subgroup:
+    """Some ranks of a transport, as far as transport/tree.py needs them. Unlike a split, making it takes no message."""
+
+    def __init__(self, transport: Any, members: list[int]):
+        self.transport = transport
+        self.members = members
+        self.rank = members.index(transport.rank)
+        self.size = len(members)
+
+    def send(self, x: Any, to: int, lane: int) -> Any:
+        return self.transport.send(x, self.members[to], lane)
+
+    def receive(self, x: Any, source: int, lane: int) -> Any:
+        return self.transport.receive(x, self.members[source], lane)
+
+
+def contacts(layout: NodeLayout, node: int) -> list[int]:
+    """Return the ranks through which other nodes ask this node, in the order in which they are tried.
+
+    They lie far apart, since neighboring ranks tend to hang together.
+    """
+    ranks = layout.nodes[node]
+    return list(dict.fromkeys((ranks[0], ranks[-1], ranks[len(ranks) // 2])))
+
+
+def exchange(transport: Any, layout: NodeLayout, process: Process, secret: bytes) -> WatchDirectory:
+    """Return this rank's directory. Collective."""
+    if len(layout.nodes) == 1:
+        records = transport.exchange((process, secret))
+        return WatchDirectory({rank: record[0] for rank, record in enumerate(records)}, records[0][1])
+    rank = transport.rank
+    node = layout.node_of(rank)
+    processes = transport.allreduce_object({rank: process} if rank in contacts(layout, node) else {}, operator.or_)
+    for members in (list(layout.nodes[node]), *_pairs(rank, layout.size)):
+        group: Any = _Subgroup(transport, members)
+        processes.update(zip(members, tree.allgather_object(group, process), strict=True))
+    return WatchDirectory(processes, transport.broadcast_object(secret))
+
+
+def _pairs(rank: int, size: int) -> list[list[int]]:
+    """Return this rank's two pairs of neighbors on a ring. All ranks take their pairs in one order, so none waits in a circle."""
+    firsts = sorted({(rank - 1) % size, rank}, key=lambda first: (first == size - 1, first % 2))
+    return [[first, (first + 1) % size] for first in firsts]

@@ -1,0 +1,39 @@
+"""Which of the waiting ranks reports a stall: the lowest.
+
+A rank asks its nearest lower rank first, which normally waits too. So each rank asks one question and answers one. Only the
+lowest waiting rank of a node asks other nodes, again the nearest first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.watchdog.watch import Watch
+
+LOWER = 8
+"""Each round of questions goes to so many times as many lower nodes as the round before."""
+
+
+def is_lowest(watcher: Watch, would_report: Callable[[dict[str, Any]], bool]) -> bool:
+    """Return whether no lower rank waits in a call that it `would_report`."""
+    for ranks in _lower_ranks(watcher.layout, watcher.rank):
+        for answer in watcher.ask(ranks).values():
+            calls = answer.snapshot["calls"] if answer.snapshot else []
+            if any(call["waited_s"] and would_report(call) for call in calls):
+                return False
+    return True
+
+
+def _lower_ranks(layout: NodeLayout, rank: int) -> Iterator[list[int]]:
+    """Yield all lower ranks, in rounds."""
+    own_node, local_rank = layout.locate(rank)
+    neighbors = list(layout.nodes[own_node][:local_rank])
+    yield from filter(None, (neighbors[-1:], neighbors[:-1]))
+    others = [ranks for node, ranks in enumerate(layout.nodes) if node != own_node and ranks[0] < rank]
+    count = 1
+    while others:
+        yield [lower for ranks in others[-count:] for lower in ranks if lower < rank]
+        del others[-count:]
+        count *= LOWER
