@@ -21,8 +21,8 @@ from typing import Any, NoReturn
 from hpcai import ops
 from hpcai.comm import arrival, deadlines, guard, guest
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.launch import host, identity
-from hpcai.comm.launch.launcher import launch
+from hpcai.comm.launch import host, identity, launcher, mismatch
+from hpcai.comm.launch.launcher import Launch, launch
 from hpcai.comm.launch.programs import Program, by_name
 from hpcai.comm.transport.mpi import handles, library, ulfm
 from hpcai.comm.transport.mpi import programs as mpi_programs
@@ -55,13 +55,14 @@ class _Job:
     ending: whether a command of hpcai is ending, which all its ranks do together.
     program: the name of this process's program, whose ranks are `world`. shared: whether the job has other ranks too.
     given: the result of the first `init(comm)`. several_given: whether a later call had another communicator.
-    programs: the job's programs, once they are known.
+    programs: the job's programs, once they are known. loading_s: see the function of that name.
     aborts: whether an uncaught error aborts the job. prepared: whether `_prepare_process` has run.
     """
 
     world: Communicator | None = None
     given: Communicator | None = None
     programs: list[Program] | None = None
+    loading_s: float | None = None
     program = ""
     replaced = parted = ending = shared = aborts = prepared = several_given = False
 
@@ -166,11 +167,47 @@ def programs() -> list[Program]:
 
 def _start_mpi() -> Any:
     """Start MPI unless it runs, and return mpi4py's module."""
-    _check_environment()
-    with _deadline_of_start():
-        MPI = library.load()
-    _refuse_singletons(MPI)
+    if _job.loading_s is None:
+        _job.loading_s = host.age_s()
+    try:
+        _check_environment()
+        with _deadline_of_start():
+            MPI = library.load()
+        _adopt_world(MPI)
+    except HpcaiError:
+        if sys.excepthook is sys.__excepthook__:
+            sys.excepthook = _failed_start_excepthook
+        raise
     return MPI
+
+
+def _adopt_world(MPI: Any) -> None:
+    _refuse_singletons(MPI)
+    launcher.adopt_world(MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size)
+
+
+def _adopt_node(MPI: Any, world: Any) -> None:
+    """Ask MPI for this rank's node. Collective over `world`, a duplicate of MPI_COMM_WORLD."""
+    if ulfm.enabled():  # a failure would not end the split; Open MPI's launcher states the node
+        return
+    node = world.Split_type(MPI.COMM_TYPE_SHARED)
+    launcher.adopt_node(node.rank, node.size)
+    node.Free()
+
+
+def position() -> Launch:
+    """Return `launch()` with the job's true size. It starts MPI only if the launcher does not state the size, as PALS may not.
+
+    Raises: LaunchError and UsageError, as `hpcai.init`.
+    """
+    if not launch().knows_size:
+        _start_mpi()
+    return launch()
+
+
+def loading_s() -> float | None:
+    """Return the seconds from this process's creation until it started MPI, mostly imports; None if they are unknown."""
+    return _job.loading_s
 
 
 def _start(program: str) -> Communicator:
@@ -180,7 +217,9 @@ def _start(program: str) -> Communicator:
         world = _of_program(MPI, program)
     else:
         with arrival.of_job(MPI):
-            world = Communicator(first_transport(MPI.COMM_WORLD.Dup()))
+            duplicate = MPI.COMM_WORLD.Dup()
+            _adopt_node(MPI, duplicate)
+            world = Communicator(first_transport(duplicate))
             world._mpi = MPI.COMM_WORLD
             timeouts.start_watchdog(world)
     _install_hooks(world)
@@ -210,7 +249,7 @@ def _of_program(MPI: Any, name: str) -> Communicator:
 def _start_guest(mpi_comm: Any) -> Communicator:
     _check_environment()
     MPI = library.load()
-    _refuse_singletons(MPI)
+    _adopt_world(MPI)
     with arrival.of_communicator(MPI, mpi_comm):
         comm = guest.make(mpi_comm)
     if not _job.aborts and max(comm.size, MPI.COMM_WORLD.size) > 1:
@@ -333,10 +372,11 @@ def end(code: int, failed: bool = False) -> int:
 def _deadline_of_start() -> contextlib.AbstractContextManager[None]:
     """Return the deadline for MPI's start; the lowest rank that waits prints the error."""
     launched, limit_s = launch(), max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s())
-    if launched.size == 1:
+    if launched.size == 1 and launched.knows_size:
         return contextlib.nullcontext()
+    everyone = f"all {launched.size} ranks" if launched.knows_size else "all ranks"
     message = (
-        f"[rank {launched.rank}] StallError: MPI did not start on all {launched.size} ranks within {limit_s:g} s. "
+        f"[rank {launched.rank}] StallError: MPI did not start on {everyone} within {limit_s:g} s. "
         "Some ranks are not there: they may not have been started, be frozen, be out of the network's reach, or run a program "
         "that does not start MPI; $HPCAI_TIMEOUT_S sets the limit\n"
     )
@@ -406,7 +446,7 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
 
     def abort(kind: type[BaseException], error: BaseException, trace: Any) -> None:
         is_rank = os.getpid() == pid and not MPI.Is_finalized()
-        if not is_rank or host_hook not in (sys.__excepthook__, _single_rank_excepthook):
+        if not is_rank or host_hook not in (sys.__excepthook__, _single_rank_excepthook, _failed_start_excepthook):
             with contextlib.suppress(Exception):
                 host_hook(kind, error, trace)
         if is_rank:
@@ -472,6 +512,13 @@ def _single_rank_excepthook(kind: type[BaseException], error: BaseException, tra
         return
     _write_stderr(f"{kind.__name__}: {one_line(error)}\n")
     raise SystemExit(exit_code(error))
+
+
+def _failed_start_excepthook(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+    """Print an error of the start as one line, and not on every rank."""
+    if isinstance(error, HpcaiError) and not mismatch.takes_turn(launch()):
+        raise SystemExit(exit_code(error))
+    _single_rank_excepthook(kind, error, trace)
 
 
 def _exit_on_gpu_stall(args: threading.ExceptHookArgs) -> None:

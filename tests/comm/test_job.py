@@ -126,6 +126,7 @@ def test_mpich_without_pmix_is_refused_before_it_aborts(monkeypatch, tmp_path):
         (1, "MPICH 4.0\nconfigure: --with-pm=hydra", False),  # starts as a rank that is alone
         (2, "MPICH 5.0\nconfigure: --with-pmix=/usr", False),
         (2, "Open MPI v5", False),
+        (2, "MPI VERSION    : CRAY MPICH version 8.1.25.17 (ANL base 3.4a2)", False),
     ):
         MPI = launched(monkeypatch, tmp_path, Launch("Open MPI's mpirun", 0, size, size), library)
         with pytest.raises(LaunchError, match="does not speak PMIx") if aborts else contextlib.nullcontext():
@@ -338,7 +339,8 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(monkeypatch, capsy
     monkeypatch.setattr(job.library, "load", lambda: SimpleNamespace(COMM_WORLD=SimpleNamespace(Dup=lambda: "dup")))
     monkeypatch.setattr(job.arrival, "of_job", contextlib.nullcontext)
     monkeypatch.setattr(job._job, "prepared", False)
-    monkeypatch.setattr(job, "_refuse_singletons", lambda MPI: did.append("singletons"))
+    monkeypatch.setattr(job, "_adopt_world", lambda MPI: did.append("singletons"))
+    monkeypatch.setattr(job, "_adopt_node", lambda MPI, world: did.append("node"))
     monkeypatch.setattr(job, "first_transport", lambda comm: {"dup": transport}[comm])
     monkeypatch.setattr(job, "Communicator", lambda transport: transport)
     monkeypatch.setattr(timeouts, "start_watchdog", lambda world: did.append("watch"))
@@ -349,7 +351,7 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(monkeypatch, capsy
     monkeypatch.setattr(job._job, "world", None)
     assert job.init() is transport
     assert job.init() is transport
-    assert did == ["environment", "singletons", "watch", "hooks", "cores", *["unknown"] * (rank == 0)]
+    assert did == ["environment", "singletons", "node", "watch", "hooks", "cores", *["unknown"] * (rank == 0)]
     assert ("native kernels are not built" in capsys.readouterr().err) is words
     hooked = []
     monkeypatch.setattr(job._job, "replaced", False)

@@ -8,11 +8,14 @@ import os
 import re
 import socket
 import struct
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.comm.launch.launcher import knows_local_size, launch
+from hpcai.comm.launch.processes import ancestors as ancestors
+from hpcai.comm.launch.processes import name as name
 
 SIOCGIFADDR = 0x8915
 """The ioctl request for the IPv4 address of a network interface (Linux)."""
@@ -55,30 +58,15 @@ def process_state(process: Process) -> str:
     return state if started == process.started else "gone"
 
 
-def name(pid: int) -> str:
-    """Return a process's name; empty if there is no such process."""
-    try:
-        with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
-            return file.read().strip()
-    except OSError:
-        return ""
-
-
 def started(pid: int) -> str:
     """Return a process's start time, in clock ticks since boot as in /proc; empty if there is no such process."""
     return _stat(pid)[1]
 
 
-def ancestors(pid: int) -> list[int]:
-    """Return the process and its ancestors, the nearest first, as far as /proc shows them."""
-    lineage = []
-    while pid:
-        lineage.append(pid)
-        try:
-            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rsplit(b")", 1)[1].split()[1])
-        except OSError:
-            break
-    return lineage
+def age_s() -> float | None:
+    """Return the seconds since this process was created; None without /proc."""
+    ticks = started(os.getpid())
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - int(ticks) / os.sysconf("SC_CLK_TCK") if ticks else None
 
 
 def ipv4_addresses() -> list[str]:
@@ -93,11 +81,11 @@ def ipv4_interfaces() -> dict[str, str]:
         import fcntl
 
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            for name in sorted((name for _, name in socket.if_nameindex()), key=_speed, reverse=True):
+            for interface in sorted((entry[1] for entry in socket.if_nameindex()), key=_speed, reverse=True):
                 with contextlib.suppress(OSError):  # an interface without an address
-                    request = struct.pack("256s", name.encode()[:15])
-                    addresses[name] = socket.inet_ntoa(fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)[20:24])
-    return {name: address for name, address in addresses.items() if not address.startswith("127.")}
+                    request = struct.pack("256s", interface.encode()[:15])
+                    addresses[interface] = socket.inet_ntoa(fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)[20:24])
+    return {interface: address for interface, address in addresses.items() if not address.startswith("127.")}
 
 
 def _speed(interface: str) -> int:
@@ -119,10 +107,40 @@ def fastest_link() -> tuple[float, str]:
     return max(links, default=(0.0, ""))
 
 
+class FabricAdapter(NamedTuple):
+    """An adapter for remote memory access. kind: Slingshot, Omni-Path, EFA, InfiniBand or RoCE."""
+
+    kind: str
+    device: str
+
+
+def fabrics() -> list[FabricAdapter]:
+    """Return this host's Slingshot adapters, then its other adapters with an active port; RoCE comes last."""
+    found = [FabricAdapter("Slingshot", folder.name) for folder in sorted(_ROOT.glob("sys/class/cxi/*"))]
+    for port in sorted(_ROOT.glob("sys/class/infiniband/*/ports/*")):
+        if "ACTIVE" in _read(port / "state"):
+            found.append(FabricAdapter(_kind_of(port), port.parents[1].name))
+    return sorted(dict.fromkeys(found), key=lambda fabric: fabric.kind == "RoCE")
+
+
+def _kind_of(port: Path) -> str:
+    device = port.parents[1]
+    driver = (device / "device/driver").resolve().name
+    if driver == "hfi1" or device.name.startswith("hfi1"):
+        return "Omni-Path"
+    if driver == "efa" or device.name.startswith("efa"):
+        return "EFA"
+    return "RoCE" if _read(port / "link_layer") == "Ethernet" else "InfiniBand"
+
+
 def has_rdma() -> bool:
     """Return whether this host has an active port of InfiniBand, RoCE, Omni-Path or EFA, or a Slingshot adapter."""
-    states = _ROOT.glob("sys/class/infiniband/*/ports/*/state")
-    return any("ACTIVE" in _read(state) for state in states) or any(_ROOT.glob("sys/class/cxi/*"))
+    return bool(fabrics())
+
+
+def mapped_files() -> set[str]:
+    """Return the paths of the libraries and devices that this process has mapped."""
+    return set(re.findall(r"^(?:\S+ +){5}(/.*)$", _read(_ROOT / "proc/self/maps"), re.MULTILINE))
 
 
 def network_id() -> str:

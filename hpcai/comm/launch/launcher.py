@@ -1,54 +1,239 @@
-"""Rank and size from the environment that the launcher sets, readable before MPI starts."""
+"""The table of launchers, and this process's rank and size: from the launcher's variables, and from MPI once it runs.
+
+A launcher passes on the variables of the launchers around it, and some imitate others: `srun` with Cray's plugin sets those of
+PALS, and most set PMI_RANK. So a row counts only if its variables agree with the rest. If several do, the nearest daemon among
+this process's ancestors decides, and else the table's order, in which the usual inner launchers come first.
+
+The rows of PALS and Flux, and what concerns Cray's MPI, follow these programs' documentation and source. They were never run.
+"""
 
 from __future__ import annotations
 
+import functools
+import math
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
+
+from hpcai.comm.launch import processes
+
+Variables = Mapping[str, str]
 
 
 class Launch(NamedTuple):
-    """This process's position among the processes that the launcher started; `name` is empty without a launcher."""
+    """This process's position among the processes that the launcher started; `name` is empty without a launcher.
+
+    knows_size: if not, `size` is a lower bound.
+    knows_local_size: if not, `local_size` is an estimate; without any hint it counts all ranks.
+    """
 
     name: str
     rank: int
     size: int
     local_size: int
     local_rank: int = 0
+    knows_size: bool = True
+    knows_local_size: bool = True
 
 
-# mpirun inside an allocation also sees Slurm's variables, so they are read last. SLURM_STEP_NUM_TASKS is set for
-# processes that srun started, but not in the batch script itself, where a world of one is right.
-_LAUNCHERS = (
-    (
-        "Open MPI's mpirun",
-        "OMPI_COMM_WORLD_RANK",
-        "OMPI_COMM_WORLD_SIZE",
-        "OMPI_COMM_WORLD_LOCAL_SIZE",
-        "OMPI_COMM_WORLD_LOCAL_RANK",
-    ),
-    ("MPICH's or Intel's mpiexec", "PMI_RANK", "PMI_SIZE", "MPI_LOCALNRANKS", "MPI_LOCALRANKID"),
-    ("srun", "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE", "SLURM_LOCALID"),
-)
+class LauncherRow(NamedTuple):
+    """A row of the table. rank, size, local_rank, local_size, nodes: the names of variables; empty if there is none.
 
-
-def launch(environment: Mapping[str, str] = os.environ) -> Launch:
-    """Read which launcher started this process, as which rank of how many.
-
-    >>> launch({"PMI_RANK": "3", "PMI_SIZE": "4", "MPI_LOCALNRANKS": "2", "MPI_LOCALRANKID": "1"})
-    Launch(name="MPICH's or Intel's mpiexec", rank=3, size=4, local_size=2, local_rank=1)
-    >>> launch({})
-    Launch(name='', rank=0, size=1, local_size=1, local_rank=0)
+    is_current: whether the variables are this launcher's own, and not those of an outer launcher or an imitation.
+    daemons: how the names of the processes that start its ranks begin.
+    binding: its options that give each rank {cores} cores, which are {cpus} logical processors.
+    commands: for each family of MPI libraries that it can start besides its own, the command that does so.
     """
-    for name, rank, size, local_size, local_rank in reversed(_LAUNCHERS) if srun_pmi2(environment) else _LAUNCHERS:
-        if environment.get(rank, "").isdigit() and environment.get(size, "").isdigit():
-            local = _tasks_on_node(environment.get(local_size, ""), environment.get("SLURM_NODEID", ""))
-            count = int(environment[size])
-            local_text = environment.get(local_rank, "")
-            rank_on_node = int(local_text) if local_text.isdigit() else int(environment[rank])
-            return Launch(name, int(environment[rank]), count, local or count, rank_on_node)
-    return Launch("", 0, 1, 1)
+
+    name: str
+    rank: str
+    size: str
+    local_rank: str
+    local_size: str
+    is_current: Callable[[Variables], bool]
+    daemons: tuple[str, ...]
+    binding: str
+    commands: Mapping[str, str] = {}
+    nodes: str = ""
+
+
+def _number(variables: Variables, name: str) -> int | None:
+    text = variables.get(name, "")
+    return int(text) if text.isascii() and text.isdigit() else None
+
+
+def _agrees_with_pmi(variables: Variables, launcher: LauncherRow) -> bool:
+    """Return whether PMI's rank and size, which the innermost launcher with PMI has set, are the launcher's."""
+    both = (("PMI_RANK", launcher.rank), ("PMI_SIZE", launcher.size))
+    return all(pmi in variables and variables[pmi] == variables.get(own) for pmi, own in both)
+
+
+def _is_flux(variables: Variables) -> bool:
+    return "PMI_RANK" not in variables or _agrees_with_pmi(variables, FLUX)
+
+
+def _is_pals(variables: Variables) -> bool:
+    if variables.get("PALS_APID", "").startswith(f"{variables.get('SLURM_JOB_ID')}."):  # srun's plugin: JOB.STEP
+        return False
+    return PALS.local_size in variables or not _agrees_with_pmi(variables, SRUN)
+
+
+def _is_srun(variables: Variables) -> bool:
+    """Return whether PMI's variables are absent, srun's, or those of an outer step that runs one shell."""
+    return variables.get("PMI_SIZE", "1") == "1" or _agrees_with_pmi(variables, SRUN)
+
+
+OPEN_MPI = LauncherRow(
+    name="Open MPI's mpirun",
+    rank="OMPI_COMM_WORLD_RANK",
+    size="OMPI_COMM_WORLD_SIZE",
+    local_rank="OMPI_COMM_WORLD_LOCAL_RANK",
+    local_size="OMPI_COMM_WORLD_LOCAL_SIZE",
+    is_current=lambda _: True,
+    daemons=("prted", "prterun", "orted", "orterun"),
+    binding="mpirun --map-by slot:PE={cores} --bind-to core",
+)
+FLUX = LauncherRow(
+    name="flux run",
+    rank="FLUX_TASK_RANK",
+    size="FLUX_JOB_SIZE",
+    local_rank="FLUX_TASK_LOCAL_ID",
+    local_size="",
+    nodes="FLUX_JOB_NNODES",
+    is_current=_is_flux,
+    daemons=("flux-shell",),
+    binding="flux run --cores-per-task={cores} -o cpu-affinity=per-task",
+    commands={"Open MPI": "flux run -o pmi=pmix", "Cray": "flux run -o pmi=cray-pals", "MPICH": "flux run -o pmi=simple"},
+)
+HYDRA = LauncherRow(
+    name="MPICH's or Intel's mpiexec",
+    rank="PMI_RANK",
+    size="PMI_SIZE",
+    local_rank="MPI_LOCALRANKID",
+    local_size="MPI_LOCALNRANKS",
+    is_current=lambda variables: "MPI_LOCALNRANKS" in variables,
+    daemons=("hydra_pmi_proxy",),
+    binding="mpiexec -bind-to core:{cores}",
+)
+PALS = LauncherRow(
+    name="PALS's mpiexec",
+    rank="PALS_RANKID",
+    size="",  # PMI_SIZE with Cray's PMI, as on Polaris; none with PMIx, as on Aurora
+    local_rank="PALS_LOCAL_RANKID",
+    local_size="PALS_LOCAL_SIZE",
+    is_current=_is_pals,
+    daemons=("palsd",),
+    binding="mpiexec --depth {cpus} --cpu-bind depth",
+    commands={"Open MPI": "mpiexec --pmi=pmix", "Cray": "mpiexec --pmi=cray"},
+)
+SRUN = LauncherRow(
+    name="srun",
+    rank="SLURM_PROCID",
+    size="SLURM_STEP_NUM_TASKS",  # not set in the batch script itself, where a world of one is right
+    local_rank="SLURM_LOCALID",
+    local_size="SLURM_STEP_TASKS_PER_NODE",
+    is_current=_is_srun,
+    daemons=("slurmstepd",),
+    binding="srun --cpus-per-task={cpus} --cpu-bind=cores",
+    commands={"Open MPI": "srun --mpi=pmix", "Cray": "srun --mpi=cray_shasta", "MPICH": "srun --mpi=pmi2"},
+)
+PLAIN_PMI = HYDRA._replace(local_rank="PMI_LOCAL_RANK", local_size="PMI_LOCAL_SIZE", is_current=lambda _: True, daemons=())
+"""Any other launcher with PMI, such as MPICH's gforker."""
+
+LAUNCHERS = (OPEN_MPI, FLUX, HYDRA, PALS, SRUN, PLAIN_PMI)
+
+OTHER_STARTERS = ("mpirun", "mpiexec")
+"""Ancestors that may start ranks themselves, but do not show which launcher they are. Daemons beyond them are outer ones."""
+
+UNKNOWN = "an unknown launcher"
+"""The name of a launcher that is not in the table, once MPI has shown several ranks."""
+
+_by_mpi: dict[Launch, Launch] = {}
+"""For what the variables say, what MPI has made of it."""
+
+
+def launch(environment: Variables = os.environ) -> Launch:
+    """Return which launcher started this process, as which rank of how many. After `hpcai.init()` the numbers are MPI's.
+
+    >>> launch({"PMI_RANK": "3", "PMI_SIZE": "4", "MPI_LOCALNRANKS": "2", "MPI_LOCALRANKID": "1"})[:5]
+    ("MPICH's or Intel's mpiexec", 3, 4, 2, 1)
+    >>> launch({})[:5]
+    ('', 0, 1, 1, 0)
+    """
+    stated = _stated(environment)
+    return _by_mpi.get(stated, stated) if environment is os.environ else stated
+
+
+def adopt_world(rank: int, size: int) -> None:
+    """Make `launch` return this rank and size of MPI_COMM_WORLD from now on."""
+    known = launch()
+    name = known.name or (UNKNOWN if size > 1 else "")
+    _by_mpi[_stated(os.environ)] = known._replace(name=name, rank=rank, size=size, knows_size=True)
+
+
+def adopt_node(local_rank: int, local_size: int) -> None:
+    """Make `launch` return this rank and size of MPI's node from now on.
+
+    If MPI's shared memory is switched off, it puts each rank on a node of its own. Then the launcher's numbers stay.
+    """
+    known = launch()
+    if local_size > 1 or not known.knows_local_size:
+        _by_mpi[_stated(os.environ)] = known._replace(local_rank=local_rank, local_size=local_size, knows_local_size=True)
+
+
+def row_of(name: str) -> LauncherRow | None:
+    """Return the launcher of this `Launch.name`; None if the table has none."""
+    return next((launcher for launcher in LAUNCHERS if launcher.name == name), None)
+
+
+def _stated(variables: Variables) -> Launch:
+    """Return what the variables say."""
+    launcher = _innermost(variables, _ancestor_names if variables is os.environ else tuple)
+    if launcher is None:
+        return Launch("", 0, 1, 1)
+    rank = int(variables[launcher.rank])
+    size = _number(variables, launcher.size)
+    local_rank = _number(variables, launcher.local_rank)
+    local_size = _tasks_on_node(variables.get(launcher.local_size, ""), variables.get("SLURM_NODEID", ""))
+    pmi_size = _number(variables, "PMI_SIZE") or 0
+    if launcher is PALS and _number(variables, "PMI_RANK") == rank and pmi_size >= (local_size or 1):  # else PMI's are stale
+        size = pmi_size
+        local_size = local_size or _number(variables, "PMI_LOCAL_SIZE")
+    least_size = size or max(rank + 1, local_size or 1)
+    nodes = _number(variables, launcher.nodes) or 1
+    estimate = max(math.ceil(least_size / nodes), (local_rank or 0) + 1)
+    return Launch(
+        name=launcher.name,
+        rank=rank,
+        size=least_size,
+        local_size=local_size or estimate,
+        local_rank=rank if local_rank is None else local_rank,
+        knows_size=size is not None,
+        knows_local_size=bool(local_size),
+    )
+
+
+def _innermost(variables: Variables, ancestor_names: Callable[[], Sequence[str]]) -> LauncherRow | None:
+    """Return the launcher that has started this process."""
+    candidates = [launcher for launcher in LAUNCHERS if _has_numbers(variables, launcher) and launcher.is_current(variables)]
+    if len({launcher.name for launcher in candidates}) > 1:
+        for name in ancestor_names():
+            if name.startswith(OTHER_STARTERS):
+                break
+            for launcher in candidates:
+                if name.startswith(launcher.daemons):
+                    return launcher
+    return candidates[0] if candidates else None
+
+
+def _has_numbers(variables: Variables, launcher: LauncherRow) -> bool:
+    return all(_number(variables, name) is not None for name in (launcher.rank, launcher.size) if name)
+
+
+@functools.cache
+def _ancestor_names() -> list[str]:
+    return [processes.name(pid) for pid in processes.ancestors(os.getppid())]
 
 
 def _tasks_on_node(counts: str, node: str) -> int | None:
@@ -66,17 +251,15 @@ def _tasks_on_node(counts: str, node: str) -> int | None:
     return None
 
 
-def knows_local_size(environment: Mapping[str, str] = os.environ) -> bool:
-    """Return whether the launcher sets the number of ranks on this node. If not, `Launch.local_size` counts all ranks."""
-    started_by = launch(environment).name
-    return any(name == started_by and local_size in environment for name, _, _, local_size, _ in _LAUNCHERS)
+def knows_local_size(environment: Variables = os.environ) -> bool:
+    """Return whether a launcher has started this process, and the number of ranks on its node is known."""
+    launched = launch(environment)
+    return bool(launched.name) and launched.knows_local_size
 
 
-def srun_pmi2(environment: Mapping[str, str]) -> bool:
-    """Return whether srun --mpi=pmi2 started this process. It sets mpiexec's variables too, except the number of local ranks."""
-    both = (("PMI_RANK", "SLURM_PROCID"), ("PMI_SIZE", "SLURM_STEP_NUM_TASKS"))
-    same = all(pmi in environment and environment[pmi] == environment.get(slurm) for pmi, slurm in both)
-    return same and "MPI_LOCALNRANKS" not in environment
+def srun_pmi2(environment: Variables) -> bool:
+    """Return whether srun has started this process with PMI's variables, as with --mpi=pmi2."""
+    return _stated(environment).name == SRUN.name and _agrees_with_pmi(environment, SRUN)
 
 
 def pretended_node(rank: int) -> int | None:

@@ -36,6 +36,11 @@ def numa_nodes() -> dict[int, set[int]]:
     return {number: cores for number, cores in nodes.items() if cores}
 
 
+def threads_per_core() -> int:
+    """Return the number of logical processors of a core; 1 if Linux does not tell."""
+    return len(_cores(_SYSTEM / f"cpu/cpu{min(os.sched_getaffinity(0))}/topology/thread_siblings_list")) or 1
+
+
 def _cores(path: Path) -> set[int]:
     """Return the cores in a file with a list such as 0-3,8."""
     ranges = re.findall(r"([0-9]+)(?:-([0-9]+))?", _read(path))

@@ -5,14 +5,15 @@ from __future__ import annotations
 import atexit
 import functools
 import os
+import re
 import sys
 import time
+import warnings
 from typing import Any, NoReturn
 
-from hpcai.comm.launch import library_search, pmi
+from hpcai.comm.launch import library_search, mismatch, pmi
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
-from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 
 FINALIZED = "MPI has ended in this process and cannot start again: call hpcai.init() before MPI.Finalize()"
@@ -25,6 +26,7 @@ def name() -> str:
 
 def _name(MPI: Any) -> str:
     text = MPI.Get_library_version().strip("\0").replace("Version:", " ")
+    text = re.sub(r"^MPI VERSION *:", "", text)  # Cray's
     return " ".join(text.splitlines()[0].split(",")[0].split())
 
 
@@ -63,7 +65,7 @@ def load() -> Any:
             if MPI.Is_finalized():
                 raise LaunchError(FINALIZED)
             if not MPI.Is_initialized():  # as with mpi4py.rc.initialize = False
-                MPI.Init_thread()
+                _start(MPI)
                 finalizes = True
             if finalizes:
                 _end_by(os.getpid())
@@ -74,6 +76,18 @@ def load() -> Any:
     return MPI
 
 
+def _start(MPI: Any) -> None:
+    """Start MPI, unless it would abort or print an error on every rank."""
+    if problem := mismatch.missing_gtl(_name(MPI)):
+        _refuse(problem)
+    vendor, version = MPI.get_vendor()
+    if vendor == "Open MPI" and version >= (5,) and launch().size > 1 and "PMIX_NAMESPACE" not in os.environ:
+        refuse_launcher(MPI, "each process is rank 0 of 1, since this start does not speak PMIx")
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "suspicious MPI execution environment")  # job.py says so once, if it is true
+        MPI.Init_thread()
+
+
 def _is_default(rc: Any) -> bool:
     """Return whether mpi4py starts MPI as this module does, by the program's settings of mpi4py."""
     overridden = any(f"MPI4PY_RC_{name}" in os.environ for name in ("INITIALIZE", "THREADS", "THREAD_LEVEL"))
@@ -81,26 +95,25 @@ def _is_default(rc: Any) -> bool:
 
 
 def _require_pmix(MPI: Any) -> None:
-    """Raise LaunchError if the launcher speaks PMIx and the library does not."""
+    """Raise LaunchError if the launcher speaks PMIx and the library does not. Cray's MPI does not tell whether it does."""
     about = MPI.Get_library_version()
     aborts = launch().size > 1 or MPI.Get_version() >= (5, 0)  # earlier versions start as a single rank
-    if "MPICH" in about and "pmix" not in about.lower() and aborts:
+    if "MPICH" in about and "CRAY" not in about and "pmix" not in about.lower() and aborts:
         refuse_launcher(MPI, "it does not speak PMIx, as this launcher does")
 
 
 def refuse_launcher(MPI: Any, why: str) -> NoReturn:
     """Raise LaunchError on rank 0, naming the launcher to use, and end the other processes. why: the present launcher's fault."""
-    launched, name = launch(), _name(MPI)
-    if launched.rank:
-        time.sleep(1.0)  # let rank 0 print first
-        raise SystemExit(1)
-    hint = f"srun --mpi={'pmix' if 'Open MPI' in name else 'pmi2'}" if launched.name == "srun" else f"the launcher of {name}"
-    own_mpirun = os.path.join(os.path.dirname(sys.executable), "mpirun")
-    hint += f", here {own_mpirun} -n {launched.size} ..." if os.path.exists(own_mpirun) and launched.name != "srun" else ""
-    raise LaunchError(
-        f"{launched.name} started {counted(launched.size, 'process', 'processes')}, but this Python's MPI is {name} and {why}. "
-        f"Start with {hint}, or install the mpi library that belongs to your launcher."
-    )
+    _refuse(mismatch.wrong_launcher(launch(), _name(MPI), why))
+
+
+def _refuse(message: str) -> NoReturn:
+    """Raise LaunchError in one of the processes that all have this problem, and end the others in silence."""
+    launched = launch()
+    if mismatch.speaks(launched):
+        raise LaunchError(message)
+    time.sleep(mismatch.head_start_s(launched))
+    raise SystemExit(1)
 
 
 def _end_by(pid: int) -> None:

@@ -1,0 +1,87 @@
+"""Starts that cannot work, since launcher, MPI library and settings do not fit: what to say, and which process says it."""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+
+from hpcai.comm.launch import host, launcher
+from hpcai.comm.launch.launcher import Launch
+from hpcai.core.text import counted
+
+GPU_SUPPORT = "MPICH_GPU_SUPPORT_ENABLED"
+
+AMD_GPUS = "/dev/kfd"
+"""The device file of AMD's GPU driver."""
+
+MAX_HEAD_START_S = 30.0
+
+RANKS_PER_SECOND = 32
+"""The head start of the process that prints grows by a second for so many ranks: in a large job they start far apart."""
+
+
+def family(library: str) -> str:
+    """Return "Open MPI", "Cray", or "MPICH" for MPICH and its other descendants. library: the library's own name."""
+    if "Open MPI" in library:
+        return "Open MPI"
+    return "Cray" if "CRAY MPICH" in library else "MPICH"
+
+
+def site_mpi_command() -> str:
+    """Return the command that builds mpi4py against the MPI of the loaded modules."""
+    is_cray = "CRAYPE_VERSION" in os.environ or "CRAY_MPICH_DIR" in os.environ
+    compiler = 'MPICC="cc -shared"' if is_cray else "MPICC=mpicc"
+    return f"{compiler} pip install --force-reinstall --no-cache-dir --no-binary mpi4py mpi4py"
+
+
+def wrong_launcher(launched: Launch, library: str, why: str) -> str:
+    """Return the message for a launcher that cannot start this library. why: what shows it."""
+    row = launcher.row_of(launched.name)
+    command = row.commands.get(family(library)) if row else None
+    if command is None:
+        command = f"the launcher of {library}"
+        own_mpirun = os.path.join(os.path.dirname(sys.executable), "mpirun")
+        if os.path.exists(own_mpirun):
+            command += f", here {own_mpirun} -n {launched.size if launched.knows_size else 'N'} ..."
+    started = counted(launched.size, "process", "processes") if launched.knows_size else "several processes"
+    return (
+        f"{launched.name} started {started}, but this Python's MPI is {library} and {why}. Start with {command}, "
+        f"or install the mpi library that belongs to your launcher; for a site's MPI: {site_mpi_command()}"
+    )
+
+
+def missing_gtl(library: str) -> str:
+    """Return the message for a Cray MPI that would abort in MPI_Init, since it lacks its library for GPUs; else empty."""
+    if family(library) != "Cray" or os.environ.get(GPU_SUPPORT) != "1":
+        return ""
+    if any("libmpi_gtl" in path for path in host.mapped_files()):
+        return ""
+    gtl = "libmpi_gtl_hsa.so" if os.path.exists(AMD_GPUS) else "libmpi_gtl_cuda.so"
+    return (
+        f"{GPU_SUPPORT}=1 needs Cray's GTL library, but mpi4py is not linked with it, so MPI_Init would abort. "
+        f"Run `export LD_PRELOAD=$CRAY_MPICH_ROOTDIR/gtl/lib/{gtl}`; or, to send from the hosts' memory, `export {GPU_SUPPORT}=0`"
+    )
+
+
+def speaks(launched: Launch) -> bool:
+    """Return whether this process prints a problem that all have: rank 0, or rank 1 if rank 0 believes that it is alone."""
+    rank_0_seems_alone = not launched.knows_size and launched.local_size == 1
+    return launched.rank == 0 or (launched.rank == 1 and rank_0_seems_alone)
+
+
+def head_start_s(launched: Launch) -> float:
+    """Return how long the other processes wait before they end, upon which the launcher may kill the one that prints."""
+    return min(MAX_HEAD_START_S, 1.0 + launched.size / RANKS_PER_SECOND)
+
+
+def takes_turn(launched: Launch, everywhere: bool = False) -> bool:
+    """Return whether this process prints an error of its start. everywhere: whether all ranks are known to have it.
+
+    Rank 0 does so at once. Another node may have the error alone, so its first rank does so
+    if the job still runs after the head start.
+    """
+    if speaks(launched):
+        return True
+    time.sleep(head_start_s(launched))
+    return launched.local_rank == 0 and not everywhere

@@ -1,0 +1,26 @@
+"""Other processes of this host, as /proc shows them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+def name(pid: int) -> str:
+    """Return a process's name, which Linux cuts at 15 characters; empty if there is no such process."""
+    try:
+        with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
+            return file.read().strip()
+    except OSError:
+        return ""
+
+
+def ancestors(pid: int) -> list[int]:
+    """Return the process and its ancestors, the nearest first, as far as /proc shows them."""
+    lineage = []
+    while pid:
+        lineage.append(pid)
+        try:
+            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rsplit(b")", 1)[1].split()[1])
+        except OSError:
+            break
+    return lineage
