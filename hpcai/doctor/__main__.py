@@ -19,26 +19,33 @@ import io
 import os
 import platform
 import sys
-import time
 from collections.abc import Iterator, Sequence
-from importlib.metadata import version
+from importlib import metadata
 
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm import cost_model, job
+from hpcai.comm import cost_model, job, votes
 from hpcai.comm.algorithms import lossless_choice
+from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.launch import host
+from hpcai.comm.launch import host, mismatch
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.links import CODED_BYTES
 from hpcai.comm.protocols import is_encrypted
 from hpcai.core.arguments import Parser, whole_number
 from hpcai.core.text import one_line
 from hpcai.core.version import __version__
-from hpcai.doctor import cores, gpus, links, tuning
-from hpcai.errors import HpcaiError
+from hpcai.doctor import cores, gpus, links, site, tuning
+from hpcai.doctor.verdicts import by_hosts
+from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import blas
+
+FACTORS = 13
+"""In the check of sums, the ranks multiply their arrays by 1 to FACTORS in turn."""
+
+EXACT_IN_F32 = 1 << 24
+"""f32 holds all integers up to this one."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -47,10 +54,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         args, training = _parse(arguments)
         comm = job.init()
     except HpcaiError as error:
-        if launch().rank == 0:
+        if mismatch.takes_turn(launch(), everywhere=isinstance(error, UsageError)):
             print(f"hpcai.doctor: error: {one_line(error)}", file=sys.stderr, flush=True)
-        else:
-            time.sleep(1.0)  # let rank 0 print first: the launcher kills all ranks when one exits with an error
         return error.exit_code
     with lossless_choice.switched_off():  # measurements of links send zeros
         failures = report(comm)
@@ -92,23 +97,21 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     """Yield (name, description, ok) for each check, equal on all ranks. Collective."""
     shape = comm.selection().shape
     launcher = launch()
-    packages = ", ".join(f"{name} {version(name)}" for name in ("numpy", "mpi4py", "numba"))
-    yield "hpcai", f"{__version__}; Python {platform.python_version()}, {packages}", True
-    yield "kernels", *kernels()
-    yield "MPI", comm.transport.describe(), True
+    is_first = comm.split_by_node().rank == 0
+    yield from by_hosts(comm, "hpcai", (versions(), True) if is_first else None, must_agree=True)
+    yield from by_hosts(comm, "kernels", kernels() if is_first else None)
+    yield from by_hosts(comm, "MPI", (comm.transport.describe(), True), must_agree=True)
     yield "launcher", f"{launcher.name or 'none'}, {comm.size} rank{'s' if comm.size > 1 else ''}", True
     per_node = f"{shape.per_node} on each" if shape.per_node else "of different sizes"
     yield "nodes", f"{shape.nodes}, {per_node}", True
-    crowded = comm.split_by_node().size > host.node_cores()
-    yield (
-        "cores",
-        f"{host.cores_per_rank()} of {os.cpu_count()} for this rank{'; more ranks than cores' if crowded else ''}",
-        True,
-    )
-    threads = all(comm.allgather_object(comm.transport.serves_threads()))
+    crowded = "; more ranks than cores" if comm.split_by_node().size > host.node_cores() else ""
+    share = f"{host.cores_per_rank()} of {os.cpu_count()} for this rank{crowded}"
+    yield from by_hosts(comm, "cores", (share, True) if is_first else None)
+    threads = votes.all_true(comm, comm.transport.serves_threads())
     yield "BLAS", *comm.on_root(blas_kernel)
     yield "threads", "a thread can reduce while another computes" if threads else "MPI serves the main thread only", threads
-    yield "shared memory", *shared_memory(comm)
+    yield from by_hosts(comm, "shared memory", _shared_memory_here(comm.split_by_node()))
+    yield from site.findings(comm)
     yield from cores.findings(comm)
     yield from gpus.findings(comm)
     if comm.size > 1 and not comm.shares_memory:
@@ -122,9 +125,18 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     yield from links.findings(comm)
 
 
+def versions() -> str:
+    """Return the versions of hpcai, Python and the main packages."""
+    packages = []
+    for name in ("numpy", "mpi4py", "numba"):
+        with contextlib.suppress(metadata.PackageNotFoundError):
+            packages.append(f"{name} {metadata.version(name)}")
+    return f"{__version__}; Python {platform.python_version()}, {', '.join(packages)}"
+
+
 def executor(comm: Communicator) -> tuple[str, bool]:
     """Describe what runs the schedules between nodes, and return whether that is ok. Collective."""
-    reason = max(comm.allgather_object(comm.runner.why_python))
+    reason = comm.allreduce_object(comm.runner.why_python, max)
     if not reason:
         return "native: calls MPI from the kernels", True
     return f"Python, which is slower, since {reason}", True
@@ -132,11 +144,14 @@ def executor(comm: Communicator) -> tuple[str, bool]:
 
 def long_arrays(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     """Yield the findings on the way that the ranks choose for long arrays between nodes. Collective."""
-    comm.allreduce(np.zeros(CODED_BYTES * len(comm.runner.layout.nodes) // 4, np.float32), algorithm="ring")
+    comm.allreduce(np.zeros(CODED_BYTES // 4, np.float32), algorithm="hierarchical")
     chosen = comm.runner.links
+    coded_call = Call("allreduce", CODED_BYTES * len(comm.layout.nodes) // 4, 4)
+    if chosen.is_due(coded_call, np.dtype(np.float32)):  # the trial needs no array of that length
+        chosen.choose(coded_call, np.dtype(np.float32))
     yield "lossless codec", str(chosen.coding or "off"), True
     if chosen.connections is not None:
-        way = f"over connections beside MPI on {comm.allgather_object(chosen.connections.interface)[0]}"
+        way = f"over connections beside MPI on {comm.broadcast_object(chosen.connections.interface)}"
         if chosen.connections.has_zero_copy:
             way += ", the longest without a copy"
     else:
@@ -163,9 +178,8 @@ def blas_kernel() -> tuple[str, bool]:
 
 def shared_memory(comm: Communicator) -> tuple[str, bool]:
     """Describe how the ranks of a node share memory, or why they do not, and return whether that is ok. Collective."""
-    node = comm.split_by_node()
-    states = comm.allgather_object(_shared_memory_here(node))
-    return next((state for state in states if not state[1]), states[0])
+    state = _shared_memory_here(comm.split_by_node())
+    return votes.first(comm, None if state[1] else state) or comm.broadcast_object(state)
 
 
 def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
@@ -211,13 +225,16 @@ def plan(comm: Communicator) -> str:
 
 def sums_are_right(comm: Communicator, algorithm: str) -> bool:
     """Return whether an algorithm gives exact sums on all ranks, for arrays that vary by element and rank. Collective."""
+    cycles, rest = divmod(comm.size, FACTORS)
+    sum_of_factors = (cycles * FACTORS * (FACTORS + 1) + rest * (rest + 1)) // 2
+    period = max(2, min(1021, EXACT_IN_F32 // sum_of_factors))
     right = True
     for n in (1, 1000, 1 << 20):
-        index = np.arange(n) % 1021
-        x = (index * (comm.rank + 1)).astype(np.float32)
+        index = np.arange(n, dtype=np.int32) % period
+        x = (index * (comm.rank % FACTORS + 1)).astype(np.float32)
         comm.allreduce(x, algorithm=algorithm)
-        right &= bool((x == index * (comm.size * (comm.size + 1) // 2)).all())
-    return all(comm.allgather_object(right))
+        right &= bool((x == index * sum_of_factors).all())
+    return votes.all_true(comm, right)
 
 
 def predict(comm: Communicator, training: Sequence[str], args: argparse.Namespace) -> int:

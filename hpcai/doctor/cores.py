@@ -8,6 +8,7 @@ from functools import partial
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import topology
 from hpcai.comm.launch.topology import Location
@@ -31,13 +32,13 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     """Yield the doctor's lines on placement and barriers, of the first node whose ranks share memory. Collective."""
     node = comm.split_by_node()
     lines = []
-    if (memory := node._memory) is not None:
-        locations, homes = zip(*node.allgather_object((topology.location(), memory.numa_node())), strict=True)
+    if (memory := node._memory) is not None and (ranks := node.gather_object((topology.location(), memory.numa_node()))):
+        locations, homes = zip(*ranks, strict=True)
         lines.append(("placement", placement(locations, homes, len(topology.numa_nodes())), True))
         if node.size > FEW or memory.planned_by != "untuned":
             hint = ": --tune on one node measures" if memory.planned_by == "untuned" else ""
             lines.append(("barrier", f"{describe(memory.plan, locations)} ({memory.planned_by}{hint})", True))
-    yield from next(filter(None, comm.allgather_object(lines)), [])
+    yield from votes.first(comm, lines) or []
 
 
 def placement(locations: Sequence[Location], homes: Sequence[int], numa_nodes: int) -> str:

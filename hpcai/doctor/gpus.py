@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import json
+import operator
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -20,11 +22,13 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import job
+from hpcai.comm import job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import mpi_aware
 from hpcai.comm.gpu.device import device_of
+from hpcai.comm.launch.naming import host_list
 from hpcai.core.text import counted, one_line
+from hpcai.doctor.verdicts import Finding
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
@@ -51,6 +55,8 @@ LAUNCHER_PREFIXES = (
     "MPI_LOCAL",
     "HYDI_",
     "SLURM_",
+    "PALS_",
+    "FLUX_",
 )
 """Prefixes of launcher and scheduler variables. A trial starts its own ranks on this node, so it must not inherit them."""
 
@@ -64,21 +70,21 @@ OPEN_MPI_SETTINGS = {
 DEVICE_FILES = Path("/dev")
 """The folder with a device file for each GPU: nvidia0, nvidia1 and so on."""
 
-Finding = tuple[str, str, bool]
-
 
 def findings(comm: Communicator) -> Iterator[Finding]:
     """Yield (name, description, ok), equal on all ranks; without a GPU only one finding. Collective."""
     description, xp = _local_gpu(comm.split_by_node().rank)
-    gathered = comm.allgather_object((description, xp is not None))
-    absent = [reason for reason, has_gpu in gathered if not has_gpu]
-    yield "GPU", (absent or [description])[0] if len(absent) in (0, comm.size) else f"not on all ranks: {absent[0]}", True
-    if absent:
+    absent = votes.first(comm, description if xp is None else None)
+    if absent is not None:
+        if votes.any_true(comm, xp is not None):
+            hosts = comm.allreduce_object({socket.gethostname()} if xp is None else set(), operator.or_)
+            absent = f"not on all ranks: {absent} (on {host_list(hosts)})"
+        yield "GPU", absent, True
         return
-    if problems := [problem for problem in comm.allgather_object(device.bf16_problem()) if problem]:
-        yield "  bf16 on GPUs", problems[0], True  # everything else works
-    access = set(comm.allgather_object((comm.transport.node_color(), _accessible_gpus())))
-    if len(access) > len({node for node, _ in access}):
+    yield "GPU", comm.broadcast_object(description), True
+    if problem := votes.first(comm, device.bf16_problem()):
+        yield "  bf16 on GPUs", problem, True  # everything else works
+    if votes.any_true(comm, len(votes.distinct(comm.split_by_node(), _accessible_gpus())) > 1):
         yield (
             "  visible GPUs",
             "expected a node's ranks to have access to the same GPUs, got different ones: cgroups or containers isolate them, "

@@ -37,7 +37,7 @@ class LinkUse(NamedTuple):
 def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     """Yield the doctor's lines on the link; none for one node. Collective."""
     if comm.selection().shape.nodes > 1:
-        rate, interface = min(comm.allgather_object(host.fastest_link()))
+        rate, interface = comm.allreduce_object(host.fastest_link(), min)
         for name, text in zip(("link", "  limit"), describe(measure(comm), rate, interface), strict=False):
             yield name, text, True
 

@@ -19,7 +19,10 @@ SIZES = tuple(8**k for k in range(1, 10))
 """Bytes of the arrays that --tune reduces: 8 B to 128 MiB."""
 
 LONG_BYTES = 1 << 20
-"""With so many bytes for each node, an array is long: the ranks have then chosen how such arrays travel."""
+"""An array of so many bytes is long: the ranks have then chosen how such arrays travel."""
+
+MAX_RING_RANKS = 256
+"""With more ranks, and several on a node, the ring through all ranks is not tried: it has 2 P steps, and "auto" avoids it."""
 
 TURN_S, LONGEST_S = 0.4, 1.0
 """Time for one algorithm at one size, and the time of a call after which no larger sizes are tried."""
@@ -116,7 +119,9 @@ def runnable(comm: Communicator) -> list[str]:
     names = ["node"] if comm.shares_memory else []
     two_levels = len(comm.layout.nodes) > 1 and comm.layout.largest > 1
     library = hasattr(comm.transport, "library_allreduce") and not is_encrypted(comm.transport)
-    return [*names, "ring", "halving_doubling", *(["hierarchical"] if two_levels else []), *(["mpi"] if library else [])]
+    if not two_levels or comm.size <= MAX_RING_RANKS:
+        names.append("ring")
+    return [*names, "halving_doubling", *(["hierarchical"] if two_levels else []), *(["mpi"] if library else [])]
 
 
 def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tuple[int, str, float]]:
@@ -126,7 +131,7 @@ def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tupl
     to their neighbours at the first long array, so each algorithm reduces a long array first.
     """
     for name in names:
-        comm.allreduce(np.zeros(LONG_BYTES * len(comm.layout.nodes) // 4, np.float32), algorithm=name)
+        comm.allreduce(np.zeros(LONG_BYTES // 4, np.float32), algorithm=name)
     for nbytes in [size for size in SIZES if size <= max(largest, SIZES[0])]:
         x = np.zeros(max(1, nbytes // 4), np.float32)
         calls = {name: _reduction(comm, x, name) for name in names}

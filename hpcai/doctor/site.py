@@ -1,0 +1,167 @@
+"""How a site has set up the ranks of each node: their cores, /dev/shm, descriptors, and the file system of their imports.
+
+Each check is a function from facts to a verdict. One rank of each node gathers the facts.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import resource
+import socket
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from hpcai.comm import job
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.launch import host, launcher, topology
+from hpcai.comm.watchdog.watch import ASKERS
+from hpcai.core.text import counted, in_bytes
+from hpcai.doctor import fabric
+from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
+
+SHARED_MEMORY = "/dev/shm"
+
+MIN_SHARED_BYTES = 16 << 20
+"""With less of /dev/shm for a rank, the check fails."""
+
+AMPLE_SHARED_BYTES = 500_000_000
+"""With less for a rank (GPT-2 small's gradients), the check gives advice, unless the node's memory is as small."""
+
+OWN_DESCRIPTORS = 128
+"""An allowance for a rank's files, and for the descriptors of MPI that do not depend on the job's size."""
+
+SLOW_IMPORTS_S = 10.0
+
+MANY_RANKS = 512
+"""From so many ranks on, imports from a shared file system get advice even if they were fast this time."""
+
+SHARED_FILE_SYSTEMS = ("lustre", "gpfs", "nfs", "dvs", "beegfs", "panfs", "ceph", "wekafs", "cifs", "fuse.glusterfs", "fuse.daos")
+"""How the kernel's names of network file systems begin."""
+
+STAGING = (
+    "copy the environment to the nodes' own disks: `export HPCAI_STAGE=/tmp` in slurm/site.sh, or `python -m hpcai.stage /tmp`"
+)
+
+
+class NodeCores(NamedTuple):
+    """The processors of a node. cpus: the logical processors that the job may use. threads: those of one core."""
+
+    cpus: int
+    threads: int
+    numa_nodes: int
+
+
+def findings(comm: Communicator) -> Iterator[Finding]:
+    """Yield (name, description, ok) for the fabric and for each check of this module, equal on all ranks. Collective."""
+    node = comm.split_by_node()
+    nodes = len(comm.layout.nodes)
+    yield from fabric.findings(comm)
+    masks = node.gather_object(frozenset(os.sched_getaffinity(0)))
+    checks: dict[str, Verdict | None] = dict.fromkeys(("binding", SHARED_MEMORY, "descriptors"))
+    if masks is not None:
+        cores = NodeCores(host.node_cores(), topology.threads_per_core(), len(topology.numa_nodes()))
+        checks["binding"] = binding(masks, cores, nodes, binding_command(comm.transport.describe(), cores, node.size))
+        checks[SHARED_MEMORY] = shared_memory_size(*_shared_bytes(), node.size)
+        checks["descriptors"] = descriptors(*resource.getrlimit(resource.RLIMIT_NOFILE), comm.layout.largest, nodes)
+    for name, verdict in checks.items():
+        yield from by_hosts(comm, name, verdict)
+    slowest = comm.allreduce_object((job.loading_s() or 0.0, socket.gethostname(), file_system(Path(sys.prefix))), max)
+    yield "imports", *imports(*slowest, comm.size)
+
+
+def binding(masks: Sequence[frozenset[int]], cores: NodeCores, nodes: int, command: str) -> Verdict:
+    """Describe how the ranks of a node are bound. masks: each rank's logical processors. command: one that binds them well."""
+    ranks = len(masks)
+    used = len(frozenset[int]().union(*masks))
+    advice = f"start with `{command}`"
+    overlap = sum(map(len, masks)) > used
+    if overlap and ranks > cores.cpus:
+        return f"{counted(ranks, 'rank')} share {counted(cores.cpus, 'processor')}: start fewer ranks on a node", True
+    for mask in sorted(set(masks), key=lambda mask: (len(mask), sorted(mask))):
+        if (inside := sum(other <= mask for other in masks)) > len(mask):
+            return f"{inside} ranks are bound to the same {counted(len(mask), 'processor')} of {cores.cpus}: {advice}", False
+    if overlap:
+        if min(map(len, masks)) >= cores.cpus:  # on several NUMA nodes they leave their memory behind
+            return f"ranks are not bound to cores: {advice}", nodes == 1 or cores.numa_nodes <= 1
+        return f"the cores of ranks overlap: {advice}", nodes == 1 or len(set(masks)) <= max(1, cores.numa_nodes)
+    if 2 * used <= cores.cpus // cores.threads:
+        return f"ranks are bound to {used} of {cores.cpus} processors; to use all, {advice}", True
+    return "each rank has cores of its own", True
+
+
+def binding_command(library: str, cores: NodeCores, ranks: int) -> str:
+    """Return the options of this job's launcher that give each of a node's ranks an equal share of the cores."""
+    row = launcher.row_of(launcher.launch().name) or (launcher.OPEN_MPI if "Open MPI" in library else launcher.HYDRA)
+    if row is launcher.HYDRA and "Intel" in library:
+        return "mpiexec -genv I_MPI_PIN 1 -genv I_MPI_PIN_DOMAIN auto"
+    cpus = max(1, cores.cpus // ranks)
+    if cpus > cores.threads:
+        cpus -= cpus % cores.threads  # whole cores
+    return row.binding.format(cpus=cpus, cores=max(1, cpus // cores.threads))
+
+
+def shared_memory_size(free_bytes: int, memory_bytes: int, ranks: int) -> Verdict:
+    """Describe the room for the shared arrays of a node's ranks. memory_bytes: the node's memory."""
+    if ranks == 1:
+        return "one rank on the node needs none", True
+    if free_bytes >= min(ranks * AMPLE_SHARED_BYTES, memory_bytes // 4):
+        return "has room for the ranks' gradients", True
+    wanted = f"{max(1, memory_bytes // 2 >> 30)}g"
+    text = (
+        f"only {in_bytes(free_bytes)} are free for {ranks} ranks, and gradients that do not fit are reduced more slowly: "
+        f"delete your old files there, start the container with `--shm-size={wanted}`, "
+        f"or ask the site for `mount -o remount,size={wanted} /dev/shm`"
+    )
+    return text, free_bytes >= ranks * MIN_SHARED_BYTES
+
+
+def _shared_bytes() -> tuple[int, int]:
+    """Return the free bytes of /dev/shm, and the node's memory."""
+    memory_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    try:
+        space = os.statvfs(SHARED_MEMORY)
+    except OSError:
+        return 0, memory_bytes
+    return space.f_bavail * space.f_frsize, memory_bytes
+
+
+def descriptors(soft: int, hard: int, ranks: int, nodes: int) -> Verdict:
+    """Describe the limit on a rank's open files, in a job of so many nodes with up to so many ranks.
+
+    A rank may have two descriptors for each rank of its node and, over TCP, for each node; a stall report adds its connections.
+    """
+    needed = OWN_DESCRIPTORS + 2 * (ranks + nodes) + min(ASKERS, ranks + nodes)
+    if soft == resource.RLIM_INFINITY or soft >= needed:
+        return f"a rank may open enough files (it needs up to about {needed:,})", True
+    text = f"a rank may open {soft:,} files, and needs up to about {needed:,}"
+    if hard != resource.RLIM_INFINITY and hard < needed:
+        return f"{text}; the hard limit is {hard:,}: ask the site to raise `nofile`", False
+    command = f"ulimit -n {4 * needed if hard == resource.RLIM_INFINITY else min(hard, 4 * needed)}"
+    if launcher.launch().name == launcher.SRUN.name:
+        return f"{text}: run `{command}`, and start with `srun --propagate=NOFILE`", False
+    return f"{text}: have the launcher start `sh -c '{command}; exec python ...'`", False
+
+
+def imports(seconds: float, slowest_host: str, kind: str, ranks: int) -> Verdict:
+    """Describe the time before MPI started on the slowest rank. kind: the file system of its Python environment."""
+    took = f"took {seconds:.1f} s on the slowest rank ({slowest_host})" if seconds else "were not timed"
+    text = f"{took}, from {kind or 'an unknown file system'}"
+    if kind.startswith(SHARED_FILE_SYSTEMS) and (seconds >= SLOW_IMPORTS_S or ranks >= MANY_RANKS):
+        return f"{text}; {STAGING}", seconds < SLOW_IMPORTS_S
+    if seconds >= SLOW_IMPORTS_S:
+        return f"{text}; if that lies on a shared file system, as a container's image may, {STAGING}", True
+    return text, True
+
+
+def file_system(path: Path, mounts: Path = Path("/proc/self/mounts")) -> str:
+    """Return the kernel's name of the file system that holds a path, such as "lustre"; empty if it is unknown."""
+    try:
+        entries = re.findall(r"^\S+ (\S+) (\S+)", os.fsdecode(mounts.read_bytes()), re.MULTILINE)
+    except OSError:
+        return ""
+    kinds = {Path(point.replace("\\040", " ")): kind for point, kind in entries}  # a later mount hides an earlier one
+    path = path.resolve()
+    return next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
