@@ -24,6 +24,9 @@ from hpcai.errors import RanksLost, UsageError
 EARLY_WARNING_S = 5.0
 """The seconds after which a wait prints its warning if it probably waits for another program."""
 
+TURNS = 5
+"""So many ranks after the first have a second of their own in which to print."""
+
 SIZES_ADVICE = "set HPCAI_PROGRAM_SIZES to the number of ranks of each program, such as 1,10"
 
 
@@ -64,6 +67,16 @@ def of_programs(MPI: Any) -> contextlib.AbstractContextManager[None]:
     return _deadline(MPI, world.rank, world.size, "hpcai.init(program=...)", "the job", advice, True)
 
 
+def delay_s(turn: int) -> int:
+    """Return how much longer than the first rank this one waits before it prints that ranks are missing, and ends the job.
+
+    The first ranks may be the missing ones, with their whole node. Then only one rank of each other node prints.
+    """
+    if turn > TURNS and launch().local_rank:
+        return 2 * TURNS
+    return min(turn, TURNS)
+
+
 @contextlib.contextmanager
 def _deadline(MPI: Any, turn: int, size: int, call: str, whose: str, advice: str, early: bool = False) -> Iterator[None]:
     """Warn if the body takes long, and end the process at the timeout. Ranks with a later `turn` wait longer, so that normally
@@ -85,7 +98,7 @@ def _deadline(MPI: Any, turn: int, size: int, call: str, whose: str, advice: str
     if turn < 2:
         timer.start()
     try:
-        with deadlines.deadline(limit_s + min(turn, 5), RanksLost.exit_code if ulfm.enabled() else 1, error):
+        with deadlines.deadline(limit_s + delay_s(turn), RanksLost.exit_code if ulfm.enabled() else 1, error):
             yield
     finally:
         timer.cancel()

@@ -380,7 +380,7 @@ def _deadline_of_start() -> contextlib.AbstractContextManager[None]:
         "Some ranks are not there: they may not have been started, be frozen, be out of the network's reach, or run a program "
         "that does not start MPI; $HPCAI_TIMEOUT_S sets the limit\n"
     )
-    return deadlines.deadline(limit_s + min(launched.rank, 5), RanksLost.exit_code if ulfm.enabled() else 1, message)
+    return deadlines.deadline(limit_s + arrival.delay_s(launched.rank), RanksLost.exit_code if ulfm.enabled() else 1, message)
 
 
 def _refuse_singletons(MPI: Any) -> None:

@@ -139,12 +139,14 @@ def test_mpich_without_pmix_is_refused_before_it_aborts(monkeypatch, tmp_path):
         (0, 3, 300.0, "0", 300.0, 1),
         (2, 3, 300.0, "0", 302.0, 1),
         (70, 100, 300.0, "1", 305.0, RanksLost.exit_code),
+        (71, 100, 300.0, "0", 310.0, 1),
         (0, 3, 1.0, "0", 15.0, 1),
     ],
 )
 def test_the_start_is_limited_as_waits_are_but_not_below_15_s(monkeypatch, rank, size, timeout_s, enabled, limit_s, code):
     created = []
-    monkeypatch.setattr(job, "launch", lambda: Launch("srun", rank, size, size))
+    for module in (job, job.arrival):
+        monkeypatch.setattr(module, "launch", lambda: Launch("srun", rank, size, 10, rank % 10))
     monkeypatch.setattr(timeouts, "timeout_s", lambda: timeout_s)
     monkeypatch.setattr(deadlines, "deadline", lambda *arguments: created.append(arguments))
     monkeypatch.setenv(ulfm.ENABLED, enabled)

@@ -39,8 +39,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): _SEED,
     (
         "hpcai/comm/launch/host.py",
-        'request = struct.pack("256s", name.encode()[:15])',
-        'request = struct.pack("256s", name.encode()[:16])',
+        'request = struct.pack("256s", interface.encode()[:15])',
+        'request = struct.pack("256s", interface.encode()[:16])',
     ): ("an interface's name has 15 characters at most"),
     ("hpcai/reduce/reproducible.py", "BITS = 46", "BITS = 47"): "one bit more than is promised; sums stay below 2**63",
     ("hpcai/data/preprocessing.py", "_GROUP = 1 << 20", "_GROUP = 1 << 21"): "how much is done at a time",
@@ -79,19 +79,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True) -> Reducer:",
         "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 1, feedback: bool = True) -> Reducer:",
     ): _SEED,
-    **{
-        (
-            "hpcai/comm/watchdog/findings.py",
-            f"return {text}, 0.0",
-            f"return {text}, 1.0",
-        ): "the text has no place for the seconds"
-        for text in (
-            "_describe_silent(answer)",
-            "f\"alive, in {call['text']} of {members(call['ranks'])} at {call['place']}\"",
-            "f\"alive and at work at {stack[0] if stack else 'an unknown place'}\"",
-            "text",
-        )
-    },
     ("hpcai/comm/launch/relay.py", "line = os.read(fd, 1 << 16)", "line = os.read(fd, 1 << 17)"): "how much is read at a time",
     (
         "hpcai/comm/transport/shared_memory/pool.py",
