@@ -17,24 +17,24 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from hpcai.comm import checks, cost_model, message, objects, pickles, pipelined, votes
+from hpcai.comm import checks, cost_model, descriptors, message, mismatch, objects, pickles, pipelined, votes
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.gpu import device
 from hpcai.comm.guard import CallGuard, exclusive, nested_error
 from hpcai.comm.launch import identity
-from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels, split_levels
 from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.runner import Runner
+from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import handles, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node, staging
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core.xp import FOLD_CODES, Array, namespace
-from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
+from hpcai.errors import HpcaiError, LaunchError, RankFailed, RankMismatch, StallError, UsageError
 
 T = TypeVar("T")
 
@@ -94,7 +94,11 @@ class Communicator:
             self.path = (*parent.path, parent._splits if number is None else number, transport.ranks[0])
         self.family: weakref.WeakSet[Communicator] = weakref.WeakSet() if parent is None else parent.family
         self.family.add(self)
-        self.layout = NodeLayout(transport.exchange(transport.node_color()) if self.size > 1 else [0])
+        if self.size > 1 and (shortage := votes.first(transport, descriptors.shortage(transport.ranks[self.rank]))):
+            error = LaunchError(shortage)
+            error.everywhere = parent is None
+            raise error
+        self.layout = splitting.find_layout(transport)
         if len(self.layout.nodes) == 1:
             self._memory = node.attach(transport)
         if self._memory is not None:
@@ -875,20 +879,13 @@ class Communicator:
         if self.guard.thread:
             description += f" on thread {threading.current_thread().name!r}"
         key = checks.key(0, kind, x, op, choice, algorithm, problem, self.guard.thread)
-        calls = self.transport.exchange((description, key, checks.without_device(key)))
-        self._mixed = len({call[1] for call in calls}) > len({call[2] for call in calls}) == 1
-        if not self._mixed:
-            self._raise_mismatch([call[0] for call in calls], problem)
-
-    def _raise_mismatch(self, calls: list[str], problem: Exception | None) -> None:
-        if problem is None:
-            if ulfm.enabled() and len(set(calls)) == 1:
-                raise RankFailed("all ranks make the same call, but their comparison came out wrong: a rank failed in it")
-            sides = {
-                text: [self.transport.ranks[r] for r, other in enumerate(calls) if other == text] for text in dict.fromkeys(calls)
-            }
-            shown = "; ".join(f"{checks.name_ranks(ranks)}: {text}" for text, ranks in sides.items())
-            raise RankMismatch(f"ranks disagree in a collective. {shown}. All ranks must make the same calls in the same order.")
+        calls = mismatch.collect(self.transport, description, key)
+        self._mixed = calls.differ_only_in_devices
+        if self._mixed or problem is not None:
+            return
+        if ulfm.enabled() and len(calls.sides) == 1:
+            raise RankFailed("all ranks make the same call, but their comparison came out wrong: a rank failed in it")
+        raise RankMismatch(mismatch.report(calls, self.size))
 
 
 alike = Communicator.on_all

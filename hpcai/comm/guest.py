@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import atexit
 import functools
+import operator
 import os
 import secrets
 import weakref
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
+from hpcai.comm import rank_lists
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.mpi import library, ulfm
 from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
@@ -31,14 +32,6 @@ _families: list[weakref.ref[weakref.WeakSet[Communicator]]] = []
 _dropped = DroppedCommunicators()
 _PROCESS = secrets.randbits(60)
 """Identifies this process on all communicators, also on those that join several jobs."""
-
-
-class _Processes(NamedTuple):
-    """A transport's ranks by their processes' numbers (a freeing.RankGroup)."""
-
-    ranks: Sequence[int]
-    rank: int
-    exchange: Callable[[Any], list[Any]]
 
 
 def has(comm: Communicator) -> bool:
@@ -64,13 +57,15 @@ def make(mpi_comm: Any) -> Communicator:
             raise
         raise RankFailed("ranks of the communicator given to hpcai.init are not there: their processes have ended") from None
     transport.family.serve_host()
-    numbers, paths, job_ranks = zip(*transport.exchange((_PROCESS, secrets.randbits(40), MPI.COMM_WORLD.rank)), strict=True)
+    job_ranks = transport.allreduce_object(rank_lists.single(MPI.COMM_WORLD.rank), rank_lists.joined)
     if not ulfm.enabled():
-        processes = _Processes(numbers, transport.rank, transport.exchange)
-        _dropped.free(processes)
-        _dropped.watch(processes, transport.freeing_family(), owner=transport.family)
+        processes = transport.allreduce_object(_PROCESS, operator.xor)
+        _dropped.free(transport)
+        _dropped.watch(transport.family, processes, transport.size, transport.freeing_family())
+    path = transport.broadcast_object(secrets.randbits(40))
     comm = Communicator(transport)
-    comm.path, comm._mpi = (paths[0],), mpi_comm
+    comm.path = (path,)
+    comm._mpi = mpi_comm
     timeouts.start_guest_watchdog(comm, job_ranks)
     _families[:] = [*(family for family in _families if family() is not None), weakref.ref(comm.family)]
     mpi_comm.Set_attr(_keyval(), comm)

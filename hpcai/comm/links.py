@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.algorithms import lossless_choice, opening, ring, table
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.lossless_choice import CodingChoice
@@ -107,11 +108,23 @@ class Timing(NamedTuple):
 
 
 class Facts(NamedTuple):
-    """What a rank knows before any trial. lossless: its $HPCAI_LOSSLESS."""
+    """What some ranks know before any trial.
 
-    network: str
+    network: that of all of them; None if they differ.
+    lossless: their values of $HPCAI_LOSSLESS.
+    """
+
+    network: str | None
     may_connect: bool
-    lossless: str | None
+    lossless: frozenset[str | None]
+
+    def merged(self, other: Facts) -> Facts:
+        """Return the facts of both groups of ranks."""
+        return Facts(
+            network=self.network if self.network == other.network else None,
+            may_connect=self.may_connect and other.may_connect,
+            lossless=self.lossless | other.lossless,
+        )
 
 
 def pacing_of(transport: Transport) -> Pacing:
@@ -121,7 +134,7 @@ def pacing_of(transport: Transport) -> Pacing:
 
 def eager_bytes(transport: Transport) -> int:
     """Return the longest message that MPI sends without a handshake; 0 if that is unknown. Collective."""
-    is_one_machine = len(set(transport.exchange(host.network_id()))) == 1
+    is_one_machine = len(votes.distinct(transport, host.network_id())) == 1
     return OPEN_MPI_EAGER_BYTES if is_one_machine and "Open MPI" in transport.describe() and not is_encrypted(transport) else 0
 
 
@@ -203,14 +216,14 @@ class Links:
         own = Facts(
             network=host.network_id(),
             may_connect=isinstance(self._executor, NativeExecutor) and tcp_ring.may_connect(),
-            lossless=environment.value_of("LOSSLESS") if native.is_native() else "0",
+            lossless=frozenset([environment.value_of("LOSSLESS") if native.is_native() else "0"]),
         )
-        facts: list[Facts] = self.transport.exchange(own)
+        facts: Facts = self.transport.allreduce_object(own, Facts.merged)
         is_slow = False
         if len(self.layout.nodes) > 1 and not _is_one_machine(facts):
-            self.bytes_per_s = self._node_bytes / self._try_links(all(fact.may_connect for fact in facts))
+            self.bytes_per_s = self._node_bytes / self._try_links(facts.may_connect)
             is_slow = self.bytes_per_s < min(FAST_BYTES_PER_S, SLOW_BYTES_PER_S * self._place.rails)
-        settings = {fact.lossless for fact in facts}
+        settings = facts.lossless
         if "0" not in settings and ("1" in settings or is_slow):
             assert self._coded.coder is not None
             shortest_bytes = CODED_BYTES * len(self.layout.nodes)
@@ -274,11 +287,12 @@ class Links:
             if executor.run(TRIAL_DIGEST, x, "a trial of the link") != DONE:
                 raise RankFailed("all ranks try the link, but their comparison came out wrong: a rank failed in it")
             times.append(perf_counter())
-        return float(np.median(np.mean(self.transport.exchange(np.diff(times)[1:].tolist()), axis=0)))
+        sums = self.transport.allreduce_object(np.diff(times)[1:], np.add)
+        return float(np.median(sums)) / self.transport.size
 
 
-def _is_one_machine(facts: list[Facts]) -> bool:
-    return len({fact.network for fact in facts}) == 1
+def _is_one_machine(facts: Facts) -> bool:
+    return facts.network is not None
 
 
 def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:

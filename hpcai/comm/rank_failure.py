@@ -14,6 +14,7 @@ replace ranks that failed.
 from __future__ import annotations
 
 import contextlib
+import operator
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -81,8 +82,7 @@ class Membership:
             return self.world
 
         def count_spares() -> Transport | None:
-            processes = self.world.exchange(host.this_process(0) if spare else None)
-            watch.spare_processes[:] = [process for process in processes if process is not None]
+            watch.spare_processes[:] = self.world.allreduce_object([host.this_process(0)] if spare else [], operator.add)
             self.spares = len(watch.spare_processes)
             return self._first(self.world.size - self.spares)
 

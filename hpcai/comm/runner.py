@@ -49,7 +49,7 @@ class Runner:
         self.selection = cost_model.agree(transport, layout) if memory is None else None
         self._node_transport: Transport | None = None
         if memory is None and len(layout.nodes) == 1:
-            self.layout = NodeLayout(range(layout.size))
+            self.layout = layout.flat
         elif memory is None and layout.largest > 1:
             self._join_node()
         self._shape = table.WorldShape.of(self.layout)

@@ -34,6 +34,7 @@ def stated_in_python():
         "key": upper(checks.FIELDS),
         "actions": native_executor.ACTIONS,
         "step": native_executor.Row._fields,
+        "pack_rule": native_executor.PackRule._fields,
         "schedule": (schedule.MAX_IN_FLIGHT, schedule.DIGEST.start),
         "shape_code": (checks.SHAPE_FACTOR, checks.SHAPE_BITS),
         "place_bits": checks.OFFSET_BITS,

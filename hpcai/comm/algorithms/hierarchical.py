@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
-from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, ceil_div, pieces, split
+from hpcai.comm.algorithms.schedule import Builder, Call, Pieces, Rail, Slots, Span, ceil_div, split
 from hpcai.comm.layout import NodeLayout
 
 BYTES_PER_PEER = 1 << 20
@@ -122,9 +122,9 @@ def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgori
     if rail is not None and place.layout.largest == 1 and not call.widens:
         along.reduce_scatter(builder, rail, call, call.array.cut(rail.size, call.itemsize))
         return
-    for chunks, table in _tables(builder, place, call):
-        for _, in_array, span in table.locations(chunks):
-            builder.copy(span, call.array.elements(in_array, call.itemsize))
+    for table in _tables(builder, place, call):
+        for node, ranks in enumerate(place.layout.nodes):
+            builder.pack_ranks(ranks, table.pieces, table.slots(node))
         place.reduce_to_rails(builder, table.whole, call.fold_itemsize)
         if rail is not None:
             along.reduce_scatter(builder, rail, call, table.row())
@@ -135,8 +135,8 @@ def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgori
                 builder.copy(place.rail_part(table.of_node, call.fold_itemsize), table.row()[place.node])
             place.spread(builder, table.of_node, call.fold_itemsize)
             slot = table.own_slot()
-        own = chunks[place.rank]
-        builder.copy(call.array.elements(own, call.itemsize), slot.at(0, (own.stop - own.start) * call.fold_itemsize))
+        own = table.own_piece()
+        builder.copy(own, slot.at(0, own.nbytes // call.itemsize * call.fold_itemsize))
 
 
 def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
@@ -145,8 +145,8 @@ def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
     if rail is not None and place.layout.largest == 1:
         along.allgather(builder, rail, call, call.array.cut(rail.size, call.itemsize))
         return
-    for chunks, table in _tables(builder, place, call):
-        own = call.array.elements(chunks[place.rank], call.itemsize)
+    for table in _tables(builder, place, call):
+        own = table.own_piece()
         if place.local_size == place.rails:
             builder.copy(table.row()[place.node].at(0, own.nbytes), own)
         else:
@@ -157,21 +157,16 @@ def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
         if rail is not None:
             along.allgather(builder, rail, call, table.row())
         place.spread(builder, table.whole, call.itemsize)
-        for rank, in_array, span in table.locations(chunks):
-            if rank != place.rank:
-                builder.copy(call.array.elements(in_array, call.itemsize), span)
-
-
-class ChunkPart(NamedTuple):
-    """Elements of a rank's chunk in the array, and their span in a `ChunkTable`."""
-
-    rank: int
-    in_array: slice
-    span: Span
+        for node, ranks in enumerate(place.layout.nodes):
+            slots = table.slots(node)
+            if node == place.node:  # this rank's own piece is in place
+                builder.pack_ranks(ranks[: place.local_rank], table.pieces, slots, unpacks=True)
+                slots = slots._replace(first=place.local_rank + 1)
+            builder.pack_ranks(ranks[slots.first :], table.pieces, slots, unpacks=True)
 
 
 class ChunkTable:
-    """The ranks' chunks in scratch memory, with a row for each rail and a column for each node.
+    """A piece of every rank's chunk in scratch memory, with a row for each rail and a column for each node.
 
     Every rank has a slot of equal length. The slots of a node, one after the other, are cut into one cell for each rail.
 
@@ -179,11 +174,14 @@ class ChunkTable:
     of_node: other scratch memory, for the cells of this node in a row.
     """
 
-    def __init__(self, builder: Builder, place: Place, slot_length: int, itemsize: int):
-        self._place, self._slot_length, self._itemsize = place, slot_length, itemsize
-        self._cell_lengths = [ceil_div(len(ranks) * slot_length, place.rails) for ranks in place.layout.nodes]
+    def __init__(self, builder: Builder, place: Place, pieces: Pieces, itemsize: int):
+        """itemsize: of the elements in the table."""
+        self.pieces = pieces
+        self._place = place
+        self._itemsize = itemsize
+        self._cell_lengths = [ceil_div(len(ranks) * pieces.length, place.rails) for ranks in place.layout.nodes]
         self._columns = [0, *itertools.accumulate(self._cell_lengths)]
-        self.slot_bytes = slot_length * itemsize
+        self.slot_bytes = pieces.length * itemsize
         self.whole = builder.scratch("table", place.rails * self._columns[-1] * itemsize)
         self.of_node = builder.scratch("node", place.rails * self._cell_lengths[place.node] * itemsize)
 
@@ -196,25 +194,24 @@ class ChunkTable:
         """Return this rank's slot in `of_node`."""
         return self.of_node.at(self._place.local_rank * self.slot_bytes, self.slot_bytes)
 
-    def locations(self, chunks: Sequence[slice]) -> Iterator[ChunkPart]:
-        """Yield where the ranks' chunks lie. A chunk that spans several cells has a location in each."""
-        for node, ranks in enumerate(self._place.layout.nodes):
-            cell_length = self._cell_lengths[node]
-            for local_rank, rank in enumerate(ranks):
-                start, stop = chunks[rank].start, chunks[rank].stop
-                in_node = local_rank * self._slot_length
-                while start < stop:
-                    rail, in_cell = divmod(in_node, cell_length)
-                    length = min(stop - start, cell_length - in_cell)
-                    first = rail * self._columns[-1] + self._columns[node] + in_cell
-                    span = self.whole.elements(slice(first, first + length), self._itemsize)
-                    yield ChunkPart(rank, slice(start, start + length), span)
-                    start += length
-                    in_node += length
+    def own_piece(self) -> Span:
+        """Return this rank's piece in the array."""
+        whole, itemsize, parts, _, offset, length = self.pieces
+        chunk = split(whole.nbytes // itemsize, parts, self._place.rank)
+        start = min(chunk.start + offset, chunk.stop)
+        return whole.elements(slice(start, min(start + length, chunk.stop)), itemsize)
+
+    def slots(self, node: int) -> Slots:
+        """Return the slots of a node's ranks."""
+        column = self.whole._replace(start=self.whole.start + self._columns[node] * self._itemsize)
+        return Slots(column, self._itemsize, self._cell_lengths[node], pitch=self._columns[-1])
 
 
-def _tables(builder: Builder, place: Place, call: Call) -> Iterator[tuple[list[slice], ChunkTable]]:
-    """Yield the blocks of a reduce-scatter or all-gather: a slice of every rank's chunk, and the table for them."""
-    for chunks in pieces(call.length, place.layout.size, BLOCK_BYTES // call.fold_itemsize):
-        longest = max(chunk.stop - chunk.start for chunk in chunks)
-        yield chunks, ChunkTable(builder, place, longest, call.fold_itemsize)
+def _tables(builder: Builder, place: Place, call: Call) -> Iterator[ChunkTable]:
+    """Yield a table for each block of a reduce-scatter or all-gather."""
+    size = place.layout.size
+    longest_chunk = ceil_div(call.length, size)
+    step = max(1, BLOCK_BYTES // call.fold_itemsize // size)
+    for offset in range(0, longest_chunk, step):
+        pieces = Pieces(call.array, call.itemsize, size, range(size), offset, min(step, longest_chunk - offset))
+        yield ChunkTable(builder, place, pieces, call.fold_itemsize)

@@ -87,7 +87,7 @@ class CodingChoice:
             trial = run_trial()
             of_trial = self._counts() - before
             self._counted += of_trial
-            plain, coded, _ = np.sum(transport.exchange(of_trial), axis=0).tolist()
+            plain, coded, _ = transport.allreduce_object(of_trial, np.add).tolist()
             self._judge(trial, coded / plain)
 
     def codes(self, nbytes: int) -> bool:
@@ -115,7 +115,7 @@ class CodingChoice:
 
     def _next_phase(self, transport: Transport) -> tuple[str, int]:
         """Add up all ranks' bytes of the phase that has ended, and return the next phase with its number of calls."""
-        plain, coded, hidden = np.sum(transport.exchange(self._counts() - self._counted), axis=0).tolist()
+        plain, coded, hidden = transport.allreduce_object(self._counts() - self._counted, np.add).tolist()
         self._counted = self._counts()
         gain = 1 - coded / plain - self._overhead
         if self._phase == "trying":  # one call does not show how much is hidden

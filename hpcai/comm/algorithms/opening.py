@@ -8,11 +8,12 @@ for both.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from typing import NamedTuple
 
 from hpcai.comm.algorithms.hierarchical import Place
-from hpcai.comm.algorithms.schedule import CACHE_LINE, DIGEST, Builder, Call, Span, ceil_div, split
+from hpcai.comm.algorithms.schedule import CACHE_LINE, DIGEST, Builder, Call, Pieces, Slots, Span, ceil_div, split
 
 SHORT_BYTES = 256 << 10
 """The most bytes that a message of the opening has besides the digest."""
@@ -110,37 +111,38 @@ def broadcast(builder: Builder, place: Place, call: Call) -> None:
 
 def allgather(builder: Builder, place: Place, call: Call) -> None:
     """Add a whole all-gather."""
-    chunks = call.array.cut(place.layout.size, call.itemsize)
-    slots = _gather(builder, place, chunks[place.rank], ceil_div(call.length, place.layout.size) * call.itemsize)
-    for rank, slot in slots.items():
-        if rank != place.rank:
-            builder.copy(chunks[rank], slot.at(0, chunks[rank].nbytes))
+    size = place.layout.size
+    longest = ceil_div(call.length, size)
+    own = call.array.elements(split(call.length, size, place.rank), call.itemsize)
+    chunks = Pieces(call.array, call.itemsize, size, range(size), 0, longest)
+    for ranks, gathered in zip(place.layout.nodes, _gather(builder, place, own, longest * call.itemsize), strict=True):
+        builder.pack_ranks(ranks, chunks, Slots(gathered, call.itemsize, longest, longest), unpacks=True)
 
 
 def alltoall(builder: Builder, place: Place, call: Call) -> None:
     """Add a whole all-to-all: every rank gets all arrays, and takes its rows."""
-    rows = call.array.cut(place.layout.size, call.itemsize)
-    own = rows[place.rank]
-    for rank, slot in _gather(builder, place, call.array, call.array.nbytes).items():
-        if rank != place.rank:
-            builder.copy(rows[rank], slot.at(own.start, own.nbytes))
+    size = place.layout.size
+    row_bytes = call.array.nbytes // size
+    rows = Pieces(call.array, 1, size, range(size), 0, row_bytes)
+    for ranks, gathered in zip(place.layout.nodes, _gather(builder, place, call.array, call.array.nbytes), strict=True):
+        from_own_row = gathered._replace(start=gathered.start + place.rank * row_bytes)
+        builder.pack_ranks(ranks, rows, Slots(from_own_row, 1, row_bytes, pitch=call.array.nbytes), unpacks=True)
 
 
-def _gather(builder: Builder, place: Place, own: Span, slot_bytes: int) -> dict[int, Span]:
-    """Give all ranks every rank's span, and return where each rank's lies. The slots are in the order of the nodes."""
+def _gather(builder: Builder, place: Place, own: Span, slot_bytes: int) -> list[Span]:
+    """Give all ranks every rank's span, in a slot of its own. Return for each node the slots of its ranks."""
     layout = place.layout
     whole = builder.scratch("payload", layout.size * slot_bytes)
-    ranks = [rank for node in layout.nodes for rank in node]
-    slots = {rank: whole.at(index * slot_bytes, slot_bytes) for index, rank in enumerate(ranks)}
+    first_slots = [0, *itertools.accumulate(map(len, layout.nodes))]
 
     def part(nodes: range) -> Span:
-        first, last = layout.nodes[nodes[0]][0], layout.nodes[nodes[-1]][-1]
-        return slots[first]._replace(stop=slots[last].stop)
+        return whole.elements(slice(first_slots[nodes.start], first_slots[nodes.stop]), slot_bytes)
 
-    builder.copy(slots[place.rank].at(0, own.nbytes), own)
-    place.on_node(builder, "allgather", part(range(place.node, place.node + 1)))
+    of_nodes = [part(range(node, node + 1)) for node in range(len(layout.nodes))]
+    builder.copy(of_nodes[place.node].at(place.local_rank * slot_bytes, own.nbytes), own)
+    place.on_node(builder, "allgather", of_nodes[place.node])
     _exchange(builder, place, Payload(whole, part))
-    return slots
+    return of_nodes
 
 
 def _exchange(builder: Builder, place: Place, payload: Payload) -> None:

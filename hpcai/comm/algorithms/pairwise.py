@@ -9,23 +9,25 @@ Source of these rounds: Bruck et al., IEEE TPDS 8(11), 1997, doi:10.1109/71.6429
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 
 from hpcai.comm.algorithms.hierarchical import BLOCK_BYTES, Place
 from hpcai.comm.algorithms.ring import Arrival, stream
-from hpcai.comm.algorithms.schedule import MAX_IN_FLIGHT, Builder, Call, Rail, Span, ceil_div
+from hpcai.comm.algorithms.schedule import MAX_IN_FLIGHT, Builder, Call, Pieces, Rail, Slots, Span
 
 
 def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
     """Add the all-to-all. bundled: take logarithmic rounds, which needs nodes of equal size."""
-    rows = call.array.cut(place.layout.size, 1)
+    size = place.layout.size
     if place.layout.largest == 1 and not bundled:
-        _swap_in_place(builder, place.rank, rows)
+        _swap_in_place(builder, place.rank, call.array.cut(size, 1))
         return
-    row_bytes = rows[0].nbytes
-    width = min(row_bytes, max(1, BLOCK_BYTES // 4 // place.layout.size))  # a block lies in scratch memory three times
+    row_bytes = call.array.nbytes // size
+    width = min(row_bytes, max(1, BLOCK_BYTES // 4 // size))  # a block lies in scratch memory three times
     for start in range(0, row_bytes, width):
-        _by_node(builder, place, [row.at(start, min(width, row_bytes - start)) for row in rows], bundled)
+        rows = Pieces(call.array, 1, size, range(size), start, min(width, row_bytes - start))
+        _by_node(builder, place, rows, bundled)
 
 
 def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
@@ -47,49 +49,47 @@ def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
             builder.copy(swaps[due][1], landing(due))
 
 
-def _by_node(builder: Builder, place: Place, rows: Sequence[Span], bundled: bool) -> None:
+def _by_node(builder: Builder, place: Place, rows: Pieces, bundled: bool) -> None:
     nodes = place.layout.nodes
-    width = rows[0].nbytes
-    outgoing = _collect(builder, place, rows)
-    inbox = builder.scratch("incoming", len(rows) * width)
-    incoming: list[Span] = []
-    for ranks in nodes:
-        incoming.append(inbox.at(0, len(ranks) * width))
-        inbox = inbox._replace(start=incoming[-1].stop)
+    width = rows.length
+    messages, outgoing = _collect(builder, place, rows)
     if bundled:
         rail = Rail([ranks[place.local_rank] for ranks in nodes], place.node)
-        incoming = _bundled(builder, rail, [outgoing[rank] for rank in rail.ranks])
+        incoming = _bundled(builder, rail, messages)
     else:
+        inbox = builder.scratch("incoming", place.layout.size * width)
+        bounds = itertools.pairwise([0, *itertools.accumulate(map(len, nodes))])
+        incoming = [inbox.elements(slice(start, stop), width) for start, stop in bounds]
         _direct(builder, place, outgoing, incoming)
         incoming[place.node] = outgoing[place.rank]
     for ranks, message in zip(nodes, incoming, strict=True):
-        for local_rank, rank in enumerate(ranks):
-            builder.copy(rows[rank], message.at(local_rank * width, width))
+        builder.pack_ranks(ranks, rows, Slots(message, 1, width, width), unpacks=True)
 
 
-def _collect(builder: Builder, place: Place, rows: Sequence[Span]) -> dict[int, Span]:
-    """Return for each rank that this rank serves its message: the rows for it from all ranks of this node."""
-    nodes, size = place.layout.nodes, place.local_size
-    width = rows[0].nbytes
-    most_served = sum(ceil_div(len(ranks), size) for ranks in nodes)
-    table = builder.scratch("table", size * most_served * width)
+def _collect(builder: Builder, place: Place, rows: Pieces) -> tuple[Span, dict[int, Span]]:
+    """Make the message for each rank that this rank serves: the rows for it from all ranks of this node.
 
-    def served_by(local_rank: int) -> list[int]:
-        return [rank for ranks in nodes for rank in ranks[local_rank::size]]
+    The ranks of each node form groups, in which local rank i serves member i. The table has a row for each local rank and a
+    column for each group.
 
-    def cell(local_rank: int, index: int) -> Span:
-        return table.at((local_rank * most_served + index) * width, width)
-
-    for server in range(size):
-        for index, rank in enumerate(served_by(server)):
-            builder.copy(cell(server, index), rows[rank])
+    Returns: all messages, from that for this node on, around the ring; and each of them by its rank.
+    """
+    size = place.local_size
+    width = rows.length
+    nodes = [*place.layout.nodes[place.node :], *place.layout.nodes[: place.node]]
+    groups = [ranks[start : start + size] for ranks in nodes for start in range(0, len(ranks), size)]
+    table = builder.scratch("table", size * len(groups) * width)
+    for column, group in enumerate(groups):
+        from_column = table._replace(start=table.start + column * width)
+        builder.pack_ranks(group, rows, Slots(from_column, 1, width, pitch=len(groups) * width))
     place.on_node(builder, "alltoall", table)
-    messages = builder.scratch("outgoing", table.nbytes).cut(most_served, 1)
-    served = served_by(place.local_rank)
-    for index in range(len(served)):
-        for source in range(size):
-            builder.copy(messages[index].at(source * width, width), cell(source, index))
-    return dict(zip(served, messages, strict=False))
+    messages = builder.scratch("outgoing", table.nbytes)
+    outgoing = {}
+    for column, (group, message) in enumerate(zip(groups, messages.cut(len(groups), 1), strict=True)):
+        if place.local_rank < len(group):
+            builder.pack(Pieces(table, 1, size, range(size), column * width, width), Slots(message, 1, width, width))
+            outgoing[group[place.local_rank]] = message
+    return messages, outgoing
 
 
 def _direct(builder: Builder, place: Place, outgoing: dict[int, Span], incoming: Sequence[Span]) -> None:
@@ -102,18 +102,17 @@ def _direct(builder: Builder, place: Place, outgoing: dict[int, Span], incoming:
             builder.send(rank, outgoing[rank])
 
 
-def _bundled(builder: Builder, rail: Rail, outgoing: Sequence[Span]) -> list[Span]:
+def _bundled(builder: Builder, rail: Rail, by_distance: Span) -> list[Span]:
     """Move each message by the powers of two of its distance. Return where the message from each position lies."""
-    by_distance = [outgoing[(rail.position + distance) % rail.size] for distance in range(rail.size)]
-    width = outgoing[0].nbytes
+    width = by_distance.nbytes // rail.size
     for hop in (1 << bit for bit in range((rail.size - 1).bit_length())):
-        moving = [message for distance, message in enumerate(by_distance) if distance & hop]
-        sent = builder.scratch("sent", rail.size * width).at(0, len(moving) * width)
-        received = builder.scratch("received", rail.size * width).at(0, sent.nbytes)
-        for index, message in enumerate(moving):
-            builder.copy(sent.at(index * width, width), message)
+        periods, rest = divmod(rail.size, 2 * hop)
+        count = periods * hop + max(0, rest - hop)  # of the distances that have this bit
+        moving = Slots(by_distance._replace(start=by_distance.start + hop * width), width, cell_length=hop, pitch=2 * hop)
+        sent = builder.scratch("sent", by_distance.nbytes).at(0, count * width)
+        received = builder.scratch("received", by_distance.nbytes).at(0, sent.nbytes)
+        builder.pack(Pieces(sent, width, 1, range(1), 0, count), moving, unpacks=True)
         arrivals = [Arrival(segment) for segment in builder.segments(received)]
         stream(builder, rail.peer(hop), builder.segments(sent), rail.peer(-hop), arrivals, builder.pacing.depth)
-        for index, message in enumerate(moving):
-            builder.copy(message, received.at(index * width, width))
-    return [by_distance[(rail.position - position) % rail.size] for position in range(rail.size)]
+        builder.pack(Pieces(received, width, 1, range(1), 0, count), moving)
+    return [by_distance.at((rail.position - position) % rail.size * width, width) for position in range(rail.size)]

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from hpcai.comm import rank_lists
+
 ARRAY, SCRATCH = 0, 1
 """The buffers: the caller's array, and memory that the executor keeps."""
 
@@ -91,6 +93,68 @@ class Copy(NamedTuple):
     source: Span
 
 
+class Pieces(NamedTuple):
+    """A piece of each of several chunks, by rule. The elements of `whole` are cut into `parts` chunks, as by `split`.
+
+    chunks: the numbers of those that have a piece.
+    offset, length: of the piece in its chunk, in elements. A piece ends with its chunk at the latest.
+    """
+
+    whole: Span
+    itemsize: int
+    parts: int
+    chunks: range
+    offset: int
+    length: int
+
+
+class Slots(NamedTuple):
+    """Room for `Pieces`: a slot for each, as long as a whole piece. The slots, one after the other, are cut into cells.
+
+    span: begins with the first cell, and includes the last.
+    itemsize: of the pieces, or 4 if their 16-bit floats are widened.
+    cell_length, pitch: the elements of a cell, and from the start of one cell to the next.
+    first: the slot of the first piece.
+    """
+
+    span: Span
+    itemsize: int
+    cell_length: int
+    pitch: int
+    first: int = 0
+
+
+class Pack(NamedTuple):
+    """Copy pieces into their slots, or back if `unpacks`. One step serves all ranks of a node, however many they are."""
+
+    pieces: Pieces
+    slots: Slots
+    unpacks: bool
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes of the slots that it uses."""
+        return len(self.pieces.chunks) * self.pieces.length * self.slots.itemsize
+
+    def copies(self) -> Iterator[Copy]:
+        """Yield the copies of which it consists: a piece that spans several cells takes one for each."""
+        pieces = self.pieces
+        slots = self.slots
+        for slot, number in enumerate(pieces.chunks, slots.first):
+            chunk = split(pieces.whole.nbytes // pieces.itemsize, pieces.parts, number)
+            start = chunk.start + pieces.offset
+            stop = min(start + pieces.length, chunk.stop)
+            position = slot * pieces.length
+            while start < stop:
+                cell, in_cell = divmod(position, slots.cell_length)
+                length = min(stop - start, slots.cell_length - in_cell)
+                piece = pieces.whole.at(start * pieces.itemsize, length * pieces.itemsize)
+                room = slots.span.at((cell * slots.pitch + in_cell) * slots.itemsize, length * slots.itemsize)
+                yield Copy(piece, room) if self.unpacks else Copy(room, piece)
+                start += length
+                position += length
+
+
 class OnNode(NamedTuple):
     """A collective among the ranks of this node, which folds in their order.
 
@@ -118,7 +182,7 @@ class Check(NamedTuple):
     """End the call with a mismatch if DIGEST is 0. No earlier step writes the array."""
 
 
-Step = Send | Receive | Await | Fold | Copy | OnNode | Compare | Check
+Step = Send | Receive | Await | Fold | Copy | Pack | OnNode | Compare | Check
 
 
 class Schedule(NamedTuple):
@@ -239,6 +303,18 @@ class Builder:
             self._before_reading(source)
             self._before_writing(out)
             self._steps.append(Copy(out, source))
+
+    def pack(self, pieces: Pieces, slots: Slots, unpacks: bool = False) -> None:
+        """Add a `Pack`."""
+        if pieces.chunks and pieces.length:
+            self._before_reading(slots.span if unpacks else pieces.whole)
+            self._before_writing(pieces.whole if unpacks else slots.span)
+            self._steps.append(Pack(pieces, slots, unpacks))
+
+    def pack_ranks(self, ranks: Sequence[int], pieces: Pieces, slots: Slots, unpacks: bool = False) -> None:
+        """Add the `Pack`s for the chunks of a list of ranks, which replaces `pieces.chunks`."""
+        for index, run in rank_lists.runs(ranks):
+            self.pack(pieces._replace(chunks=run), slots._replace(first=slots.first + index), unpacks)
 
     def on_node(self, kind: str, span: Span, itemsize: int, owners: int, root: int) -> None:
         """Add an `OnNode`, after all messages have ended: MPI moves none while the rank is in it."""

@@ -68,7 +68,7 @@ def rails(layout: NodeLayout, call: Call, algorithm: str) -> int:
 
 
 def _ring(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
-    _in_two_levels(builder, Place(NodeLayout(range(layout.size)), rank), call, ring)
+    _in_two_levels(builder, Place(layout.flat, rank), call, ring)
 
 
 def _hierarchical(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
@@ -121,5 +121,5 @@ def build(layout: NodeLayout, rank: int, call: Call, algorithm: str, pacing: Pac
         _CARRIED[call.kind](builder, place, call)
     else:
         opening.agree(builder, place)
-        ALGORITHMS[algorithm].add(builder, layout if len(layout.nodes) > 1 else NodeLayout(range(layout.size)), rank, call)
+        ALGORITHMS[algorithm].add(builder, layout if len(layout.nodes) > 1 else layout.flat, rank, call)
     return builder.finish(call.widens)

@@ -15,7 +15,7 @@ from typing import NamedTuple, NoReturn
 import numpy as np
 
 from hpcai.comm import checks
-from hpcai.comm.algorithms.schedule import Await, Check, Compare, Copy, Fold, OnNode, Receive, Send, Span, Step
+from hpcai.comm.algorithms.schedule import Await, Check, Compare, Copy, Fold, OnNode, Pack, Receive, Send, Span
 from hpcai.comm.executors.python import LANE, Routine
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
@@ -31,8 +31,8 @@ from hpcai.core.xp import FOLD_CODES, Array
 from hpcai.errors import RankFailed
 from hpcai.ops import native
 
-ACTIONS = ("SEND", "RECEIVE", "WAIT", "FOLD", "COPY", "WIDEN", "NARROW", "ON_NODE", "COMPARE", "CHECK")
-SEND, RECEIVE, WAIT, FOLD, COPY, WIDEN, NARROW, ON_NODE, COMPARE, CHECK = range(len(ACTIONS))
+ACTIONS = ("SEND", "RECEIVE", "WAIT", "FOLD", "COPY", "WIDEN", "NARROW", "ON_NODE", "COMPARE", "CHECK", "PACK")
+SEND, RECEIVE, WAIT, FOLD, COPY, WIDEN, NARROW, ON_NODE, COMPARE, CHECK, PACK = range(len(ACTIONS))
 
 
 class Row(NamedTuple):
@@ -49,6 +49,26 @@ class Row(NamedTuple):
     kind: int = 0
     itemsize: int = 1
     owners: int = 0
+
+
+class PackRule(NamedTuple):
+    """A `Pack` for the kernels. Its `Row` has the index of this rule as its `slot`."""
+
+    whole: int
+    elements: int
+    itemsize: int
+    parts: int
+    first_chunk: int
+    chunk_step: int
+    chunks: int
+    offset: int
+    length: int
+    slots: int
+    slot_itemsize: int
+    cell_length: int
+    pitch: int
+    first_slot: int
+    unpacks: int
 
 
 def why_not(transport: Transport) -> str:
@@ -78,7 +98,8 @@ class NativeExecutor:
             [*functions, transport.comm.handle, MPI.BYTE.handle],
             abi.handle_bytes(MPI),
             transport.first_tag + LANE,
-            list(transport.members),
+            transport.size,
+            [] if transport.members == range(transport.size) else list(transport.members),
             None if node is None else node.native,
             launch().local_size > host.node_cores(),
             host.has_spare_core(),
@@ -98,12 +119,18 @@ class NativeExecutor:
 
     def add(self, digest: int, routine: Routine) -> None:
         """Keep the routine of the call with this digest."""
-        rows = np.array([_row(step) for step in routine.schedule.steps], np.int64)
+        rows: list[Row] = []
+        rules: list[PackRule] = []
+        for step in routine.schedule.steps:
+            if isinstance(step, Pack):
+                rows.append(Row(PACK, slot=len(rules)))
+                rules.append(_rule(step))
+            else:
+                rows.append(_row(step))
+        tables = (np.array(table, np.int64).tobytes() for table in (rows, rules))
         dtypes = (FOLD_CODES.get(dtype, checks.BYTES) for dtype in (routine.dtype, routine.fold_dtype))
         op = native.OPERATIONS[routine.op]
-        self.native.add(
-            digest, rows.tobytes(), routine.schedule.scratch_bytes, *dtypes, op, routine.has_fast_path, int(routine.link)
-        )
+        self.native.add(digest, *tables, routine.schedule.scratch_bytes, *dtypes, op, routine.has_fast_path, int(routine.link))
 
     def use(self, connections: tcp_ring.TcpConnections | None) -> None:
         """Keep the connections for the routines that ask for them; None drops them."""
@@ -157,7 +184,28 @@ def _place(span: Span) -> int:
     return 2 * span.start + span.buffer
 
 
-def _row(step: Step) -> Row:
+def _rule(step: Pack) -> PackRule:
+    pieces, slots, unpacks = step
+    return PackRule(
+        whole=_place(pieces.whole),
+        elements=pieces.whole.nbytes // pieces.itemsize,
+        itemsize=pieces.itemsize,
+        parts=pieces.parts,
+        first_chunk=pieces.chunks.start,
+        chunk_step=pieces.chunks.step,
+        chunks=len(pieces.chunks),
+        offset=pieces.offset,
+        length=pieces.length,
+        slots=_place(slots.span),
+        slot_itemsize=slots.itemsize,
+        cell_length=slots.cell_length,
+        pitch=slots.pitch,
+        first_slot=slots.first,
+        unpacks=unpacks,
+    )
+
+
+def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) -> Row:
     match step:
         case Send(slot, peer, span):
             return Row(SEND, _place(span), nbytes=span.nbytes, slot=slot, peer=peer)

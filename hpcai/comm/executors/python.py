@@ -13,7 +13,21 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms.lossless import LinkCoder
-from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Await, Check, Compare, Copy, Fold, OnNode, Receive, Schedule, Send, Span
+from hpcai.comm.algorithms.schedule import (
+    ARRAY,
+    DIGEST,
+    Await,
+    Check,
+    Compare,
+    Copy,
+    Fold,
+    OnNode,
+    Pack,
+    Receive,
+    Schedule,
+    Send,
+    Span,
+)
 from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, NOT_HERE
 from hpcai.core.xp import FOLD_CODES, Array, accumulation_dtype
@@ -25,6 +39,9 @@ LANE = 0
 
 MAX_ROUTINES, MAX_STEPS = 1024, 1 << 16
 """Beyond so many routines or steps, the kept routines are dropped."""
+
+LONG_ROUTINES = 64
+"""So many are kept however long they are: on many nodes a training step would otherwise build its schedules again each time."""
 
 NodeCollective = Callable[[OnNode, Array, str, int], bool]
 """Runs a step on its elements, with an operation and the call's digest. Returns False if the node's ranks differ."""
@@ -70,15 +87,18 @@ class PythonExecutor:
         self.waited_s = 0.0
         self._routines: dict[int, Routine] = {}
         self._kept_steps = 0
+        self._longest = 0
         self._scratch = np.zeros(0, np.uint8)
 
     def add(self, digest: int, routine: Routine) -> None:
         """Keep the routine of the call with this digest."""
-        if len(self._routines) >= MAX_ROUTINES or self._kept_steps > MAX_STEPS:
+        if len(self._routines) >= MAX_ROUTINES or self._kept_steps > max(MAX_STEPS, LONG_ROUTINES * self._longest):
             self._routines.clear()
             self._kept_steps = 0
+            self._longest = 0
         self._routines[digest] = routine
         self._kept_steps += len(routine.schedule.steps)
+        self._longest = max(self._longest, len(routine.schedule.steps))
         if self._scratch.size < routine.schedule.scratch_bytes:
             self._scratch = np.zeros(routine.schedule.scratch_bytes, np.uint8)
 
@@ -115,6 +135,9 @@ class PythonExecutor:
                     fold(result, first, second, routine.op, divisor)
                 case Copy(out, source):
                     _copy(memory(out), memory(source), routine.dtype)
+                case Pack():
+                    for out, source in step.copies():
+                        _copy(memory(out), memory(source), routine.dtype)
                 case OnNode(kind, span, itemsize) if node_agrees:
                     assert self.on_node is not None
                     dtype = routine.fold_dtype if kind in ("allreduce", "reduce_scatter") else np.dtype(f"V{itemsize}")

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from hpcai import ops
-from hpcai.comm import checks
+from hpcai.comm import checks, votes
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.gpu import direct, mpi_aware, nccl, peers, pinned, streams
 from hpcai.comm.gpu import ring as gpu_ring
@@ -85,7 +85,7 @@ class Device:
             if levels is not None and levels.rails * levels.nodes < levels.ranks:  # nodes differ
                 levels = None
             has_peers = levels is not None and device_of(levels.node, self.xp).peers is not None
-            self._levels, self._asked_levels = levels if all(self.comm.transport.exchange(has_peers)) else None, True
+            self._levels, self._asked_levels = levels if votes.all_true(self.comm.transport, has_peers) else None, True
         return self._levels
 
     def _warn_no_peer_access(self, why: str) -> None:

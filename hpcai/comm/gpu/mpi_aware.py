@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from hpcai.comm import tuning_cache
+from hpcai.comm import tuning_cache, votes
 from hpcai.comm.protocols import Transport, is_encrypted
 
 FILE = "gpu_mpi"
@@ -22,7 +22,7 @@ def takes_gpus(transport: Transport) -> bool:
     allowed = hasattr(transport, "library_allreduce") and (
         setting == "1" or (setting == "auto" and bool(known(transport.describe())))
     )
-    return all(transport.exchange(allowed and not is_encrypted(transport)))
+    return votes.all_true(transport, allowed and not is_encrypted(transport))
 
 
 def known(library: str) -> bool | None:

@@ -24,7 +24,7 @@ class Nccl:
         """Collective. Raises: GpuSetupError, on all ranks, if the library is absent or fails."""
         self._xp, self._size = xp, transport.size
         library = run_on_all(transport, lambda: _library(xp))
-        name = transport.exchange(run_on_all(transport, lambda: library.get_unique_id() if transport.rank == 0 else None))[0]
+        name = transport.broadcast_object(run_on_all(transport, lambda: library.get_unique_id() if transport.rank == 0 else None))
         self._comm = run_on_all(transport, lambda: library.NcclCommunicator(transport.size, name, transport.rank))
 
     def allreduce(self, x: Array, op: str) -> None:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.gpu import streams
 from hpcai.comm.protocols import ALIGNMENT, Transport
 from hpcai.comm.transport.shared_memory.pool import BlockPool
@@ -54,8 +55,8 @@ def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
         raise
     except (RuntimeError, MemoryError, OSError) as error:  # cupy's errors and StallError are RuntimeErrors
         reason = " ".join(str(error).split()) or type(error).__name__
-    if reasons := [f"rank {transport.ranks[rank]}: {text}" for rank, text in enumerate(transport.exchange(reason)) if text]:
-        raise GpuSetupError(reasons[0])
+    if first_reason := votes.first(transport, reason and f"rank {transport.ranks[transport.rank]}: {reason}"):
+        raise GpuSetupError(first_reason)
     return returned  # type: ignore[return-value]
 
 

@@ -4,9 +4,9 @@ Over TCP an MPI library copies each message, matches it and polls, which takes a
 the kernel copies, and only the fold remains. This module makes them, links.py decides whether they are used, and the native
 executor sends over them (kernels/cpu/network/tcp_link.cpp).
 
-The ranks connect in steps, so that no rank waits for a connection that never comes. All ranks listen and exchange their
-addresses; all dial their right neighbors; they accept only if every dial succeeded. Rank 0 draws a key for these connections
-only, and a peer without the key is rejected.
+The ranks connect in steps, so that no rank waits for a connection that never comes. All ranks listen and tell their left
+neighbors their addresses; all dial their right neighbors; they accept only if every dial succeeded. Rank 0 draws a key
+for these connections only, and a peer without the key is rejected.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ import weakref
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from hpcai.comm import descriptors, votes
 from hpcai.comm.algorithms.schedule import Rail
 from hpcai.comm.launch import host, interfaces, keyed
 from hpcai.comm.protocols import Transport
+from hpcai.comm.transport import tree
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.ops import native
 
@@ -56,18 +58,37 @@ reach = Reach()
 
 
 class Offer(NamedTuple):
-    """What a rank tells the others before they connect.
+    """What a rank tells its left neighbor before they connect.
 
-    process: with the addresses that may be dialed, and port 0 if it cannot listen; None if the rank is on no rail.
+    process: with the addresses that may be dialed.
     network: as `host.network_id`.
-    key: rank 0's is used.
     """
 
-    process: host.Process | None
+    process: host.Process
     network: str
+
+
+class Terms(NamedTuple):
+    """What holds for some ranks.
+
+    key: the lowest rank's.
+    can_listen, has_zero_copy: whether all can.
+    host_without_interface: the first host that lacks the interface that the user has named; empty if there is none.
+    """
+
     key: bytes
+    can_listen: bool
     has_zero_copy: bool
-    lacks_given_interface: bool
+    host_without_interface: str
+
+    def merged(self, higher: Terms) -> Terms:
+        """Return the terms of both groups of ranks."""
+        return Terms(
+            key=self.key,
+            can_listen=self.can_listen and higher.can_listen,
+            has_zero_copy=self.has_zero_copy and higher.has_zero_copy,
+            host_without_interface=self.host_without_interface or higher.host_without_interface,
+        )
 
 
 class TcpConnections:
@@ -101,48 +122,53 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
     rail: None on a rank that is on none.
     Returns: None on all ranks if any rank cannot connect.
     """
+    descriptors.make_room()
     allowed = interfaces.allowed()
     listener = keyed.listener(BACKLOG) if rail is not None and allowed != {} else None
     with listener or contextlib.nullcontext(), contextlib.ExitStack() as opened:
         local = host.this_process(listener.getsockname()[1] if listener else 0)
         offered = local if allowed is None else local._replace(addresses=tuple(allowed.values()))
-        offer = Offer(
-            process=None if rail is None else offered,
-            network=host.network_id(),
+        lacks_interface = rail is not None and allowed == {} and bool(os.environ.get(interfaces.GIVEN))
+        own_terms = Terms(
             key=secrets.token_bytes(keyed.DIGEST_BYTES),
+            can_listen=rail is None or listener is not None,
             has_zero_copy=os.environ.get("HPCAI_ZERO_COPY") != "0" and native.kernels().Executor.has_zero_copy(),
-            lacks_given_interface=allowed == {} and bool(os.environ.get(interfaces.GIVEN)),
+            host_without_interface=local.host if lacks_interface else "",
         )
-        offers: list[Offer] = transport.exchange(offer)
-        if not all(offer.process is None or offer.process.port for offer in offers):
-            _name_missing_interface(transport, offers)
+        terms: Terms = transport.allreduce_object(own_terms, Terms.merged)
+        if not terms.can_listen:
+            _name_missing_interface(transport, terms.host_without_interface)
             return None
-        sockets = _shake_hands(transport, rail, offers, local, listener, opened)
+        endpoints = []
+        if rail is not None:
+            offer = tree.shift(transport, Offer(offered, host.network_id()), to=rail.peer(-1), source=rail.peer(1))
+            endpoints = _endpoints(offer, local)
+        sockets = _shake_hands(transport, rail, terms.key, endpoints, listener, opened)
         if sockets is None:
             _give_up(transport)
             return None
         opened.pop_all()
-    return TcpConnections(sockets, all(offer.has_zero_copy for offer in offers))
+    return TcpConnections(sockets, terms.has_zero_copy)
 
 
 def _shake_hands(
     transport: Transport,
     rail: Rail | None,
-    offers: Sequence[Offer],
-    local: host.Process,
+    key: bytes,
+    endpoints: Sequence[tuple[str, int]],
     listener: socket.socket | None,
     opened: contextlib.ExitStack,
 ) -> list[socket.socket] | None:
-    """Return the connections to the right and from the left; None on all ranks if any rank lacks one."""
+    """Return the connections to the right, at one of the endpoints, and from the left; None on all ranks if any lacks one."""
     if rail is None or listener is None:
-        return [] if all(transport.exchange(True)) and all(transport.exchange(True)) else None
-    key, rank, right = offers[0].key, transport.rank, rail.peer(1)
-    hello = _hello(key, rank, right)
-    outgoing = _dial(_endpoints(offers[right], local), hello, opened)
-    if not all(transport.exchange(outgoing is not None)) or outgoing is None:
+        return [] if votes.all_true(transport, True) and votes.all_true(transport, True) else None
+    rank = transport.rank
+    hello = _hello(key, rank, rail.peer(1))
+    outgoing = _dial(endpoints, hello, opened)
+    if not votes.all_true(transport, outgoing is not None) or outgoing is None:
         return None
     incoming = _accept(listener, key, _hello(key, rail.peer(-1), rank), opened)
-    if not all(transport.exchange(incoming is not None and _verify_reply(outgoing, key, hello))) or incoming is None:
+    if not votes.all_true(transport, incoming is not None and _verify_reply(outgoing, key, hello)) or incoming is None:
         return None
     return [outgoing, incoming]
 
@@ -158,13 +184,12 @@ def announce(transport: Transport, connections: TcpConnections, speedup: float) 
     reach.is_announced = True
 
 
-def _name_missing_interface(transport: Transport, offers: Sequence[Offer]) -> None:
-    hosts = [offer.process.host for offer in offers if offer.process is not None and offer.lacks_given_interface]
-    if hosts:
+def _name_missing_interface(transport: Transport, host_name: str) -> None:
+    if host_name:
         reach.closed = True
         _notify(
             transport,
-            f"expected an interface with an IPv4 address for ${interfaces.GIVEN} on every host, got none on {hosts[0]}: long "
+            f"expected an interface with an IPv4 address for ${interfaces.GIVEN} on every host, got none on {host_name}: long "
             "arrays travel in MPI's messages. `ip -4 address` lists the interfaces",
         )
 
@@ -191,7 +216,6 @@ def _hello(key: bytes, source: int, to: int) -> bytes:
 
 def _endpoints(remote: Offer, local: host.Process) -> list[tuple[str, int]]:
     """Return where to try a neighbor. Addresses that this host has too, such as bridges of containers, would lead back here."""
-    assert remote.process is not None
     if remote.network == host.network_id():
         return [("127.0.0.1", remote.process.port)]
     others = [address for address in remote.process.seen_from(local) if address not in (*local.addresses, "127.0.0.1")]

@@ -11,15 +11,19 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm import rank_lists
 from hpcai.comm.launch.launcher import pretended_node
 from hpcai.comm.protocols import ALIGNMENT
-from hpcai.comm.transport import tree
+from hpcai.comm.transport import splitting, tree
 from hpcai.comm.watchdog import timeouts
 from hpcai.core.xp import Array
 from hpcai.errors import RankFailed, UsageError
 
 LANES = 7
 """The number of lanes: two for the ring, one for all-to-all beside it, four for messages (see message.py)."""
+
+SPLIT_TAG = -1
+"""The tag of the groups that `split` makes; a program's tags are not negative."""
 
 
 class World:
@@ -61,8 +65,8 @@ class ThreadGroup:
         self.awaited: list[int | None] = [None] * size  # whose message each rank waits for
         self.met = [0] * size  # how often each rank has reached the barrier
         self.table: list[Any] = [None] * size
-        self.children: dict[int, ThreadGroup] = {}
-        self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}
+        self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}  # for which members are still to arrive
+        self.arrivals = 0
 
     def mailbox(self, source: int, to: int, lane: int) -> Mailbox:
         """Return the mailbox of a pair and lane. It is made at its first use, since most pairs exchange nothing."""
@@ -138,7 +142,7 @@ class ThreadTransport:
         self.rank, self.size, self.ranks, self.group = rank, group.size, group.ranks, group
         self.timeout_s, self.waiting_since, self.waited_s = timeouts.timeout_s(), 0.0, 0.0
         self.expected: dict[Any, list[Any]] = {}
-        self.turns: dict[tuple[int, ...], int] = {}
+        self.turns: dict[tuple[Any, ...], int] = {}
         self.under_way = None
 
     def send(self, x: Array, to: int, lane: int = 0) -> _Sent:
@@ -167,28 +171,22 @@ class ThreadTransport:
 
     def split(self, color: int | None, key: int) -> ThreadTransport | None:
         """Return a transport on a new group of the ranks with this color."""
-        entries = self._gather((color, key, self.rank))
-        if self.rank == 0:
-            self.group.children = {}
-            for c in {entry[0] for entry in entries if entry[0] is not None}:
-                ranks = [self.ranks[rank] for _, rank in sorted(p[1:] for p in entries if p[0] == c)]
-                self.group.children[c] = ThreadGroup(len(ranks), self.group.world, ranks)
-        self._meet()
-        if color is None:
-            return None
-        members = sorted((p[1], p[2]) for p in entries if p[0] == color)
-        return ThreadTransport(members.index((key, self.rank)), self.group.children[color])
+        members = splitting.find_split(self, color, key).members
+        return None if color is None else self.among(members, SPLIT_TAG)
 
     def among(self, members: Sequence[int], tag: int) -> ThreadTransport:
         """Return a transport on a new group of these members. The first member to arrive makes the group for the others."""
-        key = (*members, tag)
+        key = (members, tag) if isinstance(members, range) else (*members, tag)
         turn = self.turns[key] = self.turns.get(key, 0) + 1
         with self.group.world.lock:
-            if (*key, turn) not in self.group.subgroups:
-                ranks = [self.ranks[rank] for rank in members]
-                self.group.subgroups[*key, turn] = ThreadGroup(len(members), self.group.world, ranks)
-            subgroup = self.group.subgroups[*key, turn]
-        return ThreadTransport(list(members).index(self.rank), subgroup)
+            if (key, turn) not in self.group.subgroups:
+                ranks = rank_lists.take(self.ranks, members)
+                self.group.subgroups[key, turn] = ThreadGroup(len(members), self.group.world, ranks)
+            subgroup = self.group.subgroups[key, turn]
+            subgroup.arrivals += 1
+            if subgroup.arrivals == subgroup.size:
+                del self.group.subgroups[key, turn]
+        return ThreadTransport(members.index(self.rank), subgroup)
 
     def node_color(self) -> int:
         """Return 0, since all threads share memory, unless HPCAI_RANKS_PER_NODE simulates several nodes."""

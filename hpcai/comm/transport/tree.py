@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from hpcai.comm import pickles
-from hpcai.comm.protocols import Transport
+from hpcai.comm.protocols import Pending, Transport
 
 T = TypeVar("T")
 
@@ -97,6 +97,15 @@ def allgather_object(transport: Transport, value: Any) -> list[Any]:
     return [pickle.loads(part) for part in _cut(broadcast_bytes(transport, joined))]
 
 
+def shift(transport: Transport, value: Any, to: int, source: int) -> Any:
+    """Send a value to one rank, and return the value of another, as ranks on a ring do."""
+    sends = _start_sends(transport, pickle.dumps(value), to)
+    raw = _receive(transport, source)
+    for send in sends:
+        send.wait()
+    return pickle.loads(raw)
+
+
 def _length_of(raw: bytes) -> bytes:
     return len(raw).to_bytes(LENGTH_BYTES, "little")
 
@@ -113,11 +122,17 @@ def _cut(joined: bytes) -> list[memoryview]:
 
 
 def _send(transport: Transport, raw: bytes, to: int) -> None:
-    """Send the length with the first INLINE_BYTES bytes, and then the rest, if there is any."""
+    for send in _start_sends(transport, raw, to):
+        send.wait()
+
+
+def _start_sends(transport: Transport, raw: bytes, to: int) -> list[Pending]:
+    """Start to send the length with the first INLINE_BYTES bytes, and then the rest, if there is any."""
     head = _length_of(raw) + raw[:INLINE_BYTES].ljust(INLINE_BYTES)
-    transport.send(np.frombuffer(head, np.uint8), to, LANE).wait()
+    sends = [transport.send(np.frombuffer(head, np.uint8), to, LANE)]
     for start in range(INLINE_BYTES, len(raw), MESSAGE_BYTES):
-        transport.send(np.frombuffer(raw, np.uint8)[start : start + MESSAGE_BYTES], to, LANE).wait()
+        sends.append(transport.send(np.frombuffer(raw, np.uint8)[start : start + MESSAGE_BYTES], to, LANE))
+    return sends
 
 
 def _receive(transport: Transport, source: int) -> bytes:

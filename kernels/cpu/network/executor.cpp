@@ -14,6 +14,8 @@ namespace hpcai::cpu {
 namespace {
 
 constexpr std::size_t kMaxRoutines = 1024, kMaxSteps = 1 << 18;  // that are kept; the steps take 22 MiB
+// So many are kept however long they are: on many nodes a training step would otherwise build its schedules again each time.
+constexpr std::size_t kLongRoutines = 64;
 constexpr std::size_t kHugePage = 2 << 20, kSmallScratch = 264 << 10;  // the opening's inbox has 256 KiB
 
 // Seconds for which a wait yields its core before it sleeps, and then sleeps between polls.
@@ -42,11 +44,12 @@ Executor::~Executor() {
 
 void Executor::add(std::uint64_t digest, Routine routine) {
     reserve(routine.scratch_bytes);
-    if (routines_.size() >= kMaxRoutines || kept_steps_ > kMaxSteps) {
+    if (routines_.size() >= kMaxRoutines || kept_steps_ > std::max(kMaxSteps, kLongRoutines * longest_routine_)) {
         routines_.clear();
-        kept_steps_ = 0;
+        kept_steps_ = longest_routine_ = 0;
     }
     kept_steps_ += routine.steps.size();
+    longest_routine_ = std::max(longest_routine_, routine.steps.size());
     routines_[digest] = std::move(routine);
 }
 
@@ -117,8 +120,35 @@ inline Status Executor::take(const Routine& routine, const Step& step) {
             if (std::memcmp(place, &digest(), sizeof digest())) digest() = 0;
             return DONE;
         case CHECK: return check(routine);
+        case PACK: pack(routine, routine.rules[std::size_t(step.slot)]); return DONE;
     }
     return DONE;
+}
+
+// Like Pack.copies in hpcai/comm/algorithms/schedule.py.
+void Executor::pack(const Routine& routine, const PackRule& rule) {
+    for (std::int64_t i = 0; i < rule.chunks; ++i) {
+        const std::int64_t chunk = rule.first_chunk + i * rule.chunk_step;
+        std::int64_t start = rule.elements * chunk / rule.parts + rule.offset;
+        const std::int64_t stop = std::min(start + rule.length, rule.elements * (chunk + 1) / rule.parts);
+        std::int64_t position = (rule.first_slot + i) * rule.length;
+        while (start < stop) {
+            const std::int64_t cell = position / rule.cell_length;
+            const std::int64_t in_cell = position % rule.cell_length;
+            const std::int64_t length = std::min(stop - start, rule.cell_length - in_cell);
+            unsigned char* const piece = at(rule.whole) + start * rule.itemsize;
+            unsigned char* const room = at(rule.slots) + (cell * rule.pitch + in_cell) * rule.slot_itemsize;
+            if (rule.slot_itemsize == rule.itemsize) {
+                std::memcpy(rule.unpacks ? piece : room, rule.unpacks ? room : piece, std::size_t(length * rule.itemsize));
+            } else if (rule.unpacks) {
+                cast(routine.array_type, F32, piece, room, std::size_t(length));
+            } else {
+                cast(F32, routine.array_type, room, piece, std::size_t(length));
+            }
+            start += length;
+            position += length;
+        }
+    }
 }
 
 // No message is in flight here. A rank on no rail has no connections, and no more messages.

@@ -12,7 +12,8 @@
 namespace hpcai::cpu {
 
 #define HPCAI_ACTIONS(EACH) \
-    EACH(SEND) EACH(RECEIVE) EACH(WAIT) EACH(FOLD) EACH(COPY) EACH(WIDEN) EACH(NARROW) EACH(ON_NODE) EACH(COMPARE) EACH(CHECK)
+    EACH(SEND) EACH(RECEIVE) EACH(WAIT) EACH(FOLD) EACH(COPY) EACH(WIDEN) EACH(NARROW) EACH(ON_NODE) EACH(COMPARE) EACH(CHECK) \
+    EACH(PACK)
 enum Action : int { HPCAI_ACTIONS(HPCAI_MEMBER) };
 
 // A step as `Row` in hpcai/comm/executors/native.py has it. A place is 2 * offset in the array, or 2 * offset + 1 in the scratch.
@@ -20,6 +21,12 @@ enum Action : int { HPCAI_ACTIONS(HPCAI_MEMBER) };
     EACH(action) EACH(place) EACH(left) EACH(right) EACH(nbytes) EACH(slot) EACH(peer) EACH(divisor) EACH(kind) EACH(itemsize) EACH(owners)
 #define HPCAI_INTEGER(NAME) std::int64_t NAME;
 struct Step { HPCAI_STEP(HPCAI_INTEGER) };
+
+// As `PackRule` there. A step PACK has the index of its rule as its `slot`.
+#define HPCAI_PACK_RULE(EACH) \
+    EACH(whole) EACH(elements) EACH(itemsize) EACH(parts) EACH(first_chunk) EACH(chunk_step) EACH(chunks) EACH(offset) EACH(length) \
+    EACH(slots) EACH(slot_itemsize) EACH(cell_length) EACH(pitch) EACH(first_slot) EACH(unpacks)
+struct PackRule { HPCAI_PACK_RULE(HPCAI_INTEGER) };
 
 constexpr std::size_t kDigestOffset = kLine - 8;  // in the scratch, as DIGEST
 
@@ -29,6 +36,7 @@ enum class LinkKind : int { MESSAGES, CONNECTIONS, ZERO_COPY };
 // A schedule, with the types and the operation of its call.
 struct Routine {
     std::vector<Step> steps;
+    std::vector<PackRule> rules;
     std::size_t scratch_bytes;
     Type array_type, fold_type;
     Op op;
@@ -73,6 +81,7 @@ private:
     std::uint64_t& digest() const { return *reinterpret_cast<std::uint64_t*>(buffers_[1] + kDigestOffset); }
     void reserve(std::size_t scratch_bytes);
     Status take(const Routine& routine, const Step& step);
+    void pack(const Routine& routine, const PackRule& rule);
     Status check(const Routine& routine);
     Status on_node(const Routine& routine, const Step& step);
     Status started(int error);
@@ -88,7 +97,7 @@ private:
     const int spins_;
     const bool has_spare_core_;
     std::unordered_map<std::uint64_t, Routine> routines_;
-    std::size_t kept_steps_ = 0;
+    std::size_t kept_steps_ = 0, longest_routine_ = 0;
     unsigned char* buffers_[2] = {};  // the array and the scratch of the running call
     unsigned char *mapping_ = nullptr, *scratch_ = nullptr;
     std::size_t mapping_bytes_ = 0, scratch_bytes_ = 0;

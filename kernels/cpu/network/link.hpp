@@ -28,7 +28,7 @@ struct MpiBinding {
     std::uintptr_t isend, irecv, test;  // addresses of functions
     std::uintptr_t comm, byte;          // handles
     int tag;
-    std::vector<int> members;  // each rank's number in `comm`
+    std::vector<int> members;  // each rank's number in `comm`; empty if that is the rank itself
 };
 
 // MPI's point-to-point calls, without mpi.h. A Handle is an int in MPICH's ABI, and a pointer in Open MPI's and in MPI 5's.
@@ -41,10 +41,10 @@ public:
           members_(std::move(binding.members)) {}
 
     int send(int slot, int peer, const unsigned char* data, std::size_t bytes) override {
-        return isend_(data, int(bytes), byte_, members_[peer], tag_, comm_, &requests_[slot]);
+        return isend_(data, int(bytes), byte_, member(peer), tag_, comm_, &requests_[slot]);
     }
     int receive(int slot, int peer, unsigned char* data, std::size_t bytes) override {
-        return irecv_(data, int(bytes), byte_, members_[peer], tag_, comm_, &requests_[slot]);
+        return irecv_(data, int(bytes), byte_, member(peer), tag_, comm_, &requests_[slot]);
     }
     int test(int slot, bool& complete) override {
         std::uint64_t status[8];  // MPI_STATUS_IGNORE differs between the ABIs; the longest status has 32 bytes
@@ -58,6 +58,8 @@ private:
     using Send = int (*)(const void*, int, Handle, int, int, Handle, Handle*);
     using Receive = int (*)(void*, int, Handle, int, int, Handle, Handle*);
     using Test = int (*)(Handle*, int*, void*);
+
+    int member(int peer) const { return members_.empty() ? peer : members_[peer]; }
 
     const Send isend_;
     const Receive irecv_;

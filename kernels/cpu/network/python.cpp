@@ -49,9 +49,8 @@ Status try_fast_path(PythonExecutor& executor, PyObject* const* arguments) {
     return run(executor, *routine, digest, call.work.x, arguments[1]);
 }
 
-void construct(PythonExecutor* self, const std::array<Address, 5>& library, int handle_bytes, int tag, std::vector<int> members,
-               nb::handle node, bool crowded, bool has_spare_core) {
-    const int size = int(members.size());
+void construct(PythonExecutor* self, const std::array<Address, 5>& library, int handle_bytes, int tag, int size,
+               std::vector<int> members, nb::handle node, bool crowded, bool has_spare_core) {
     const auto [isend, irecv, test, comm, byte] = library;
     MpiBinding binding{isend, irecv, test, comm, byte, tag, std::move(members)};
     std::unique_ptr<Link> link;
@@ -61,13 +60,19 @@ void construct(PythonExecutor* self, const std::array<Address, 5>& library, int 
     self->size = size;
 }
 
-// rows: the steps, as 64-bit integers. A running call reads its routine and the scratch, so nothing may be added within it.
-void add(PythonExecutor& executor, std::uint64_t digest, nb::bytes rows, std::size_t scratch_bytes, int array_type, int fold_type, int op,
-         bool has_fast_path, int link) {
+template <class Record>
+std::vector<Record> records_of(const nb::bytes& integers) {
+    std::vector<Record> records(integers.size() / sizeof(Record));
+    if (!records.empty()) std::memcpy(records.data(), integers.c_str(), records.size() * sizeof(Record));
+    return records;
+}
+
+// steps, rules: as 64-bit integers. A running call reads its routine and the scratch, so nothing may be added within it.
+void add(PythonExecutor& executor, std::uint64_t digest, nb::bytes steps, nb::bytes rules, std::size_t scratch_bytes, int array_type,
+         int fold_type, int op, bool has_fast_path, int link) {
     if (executor.in_call()) return;
-    std::vector<Step> steps(rows.size() / sizeof(Step));
-    std::memcpy(steps.data(), rows.c_str(), steps.size() * sizeof(Step));
-    executor.add(digest, {std::move(steps), scratch_bytes, Type(array_type), Type(fold_type), Op(op), has_fast_path, LinkKind(link)});
+    executor.add(digest, {records_of<Step>(steps), records_of<PackRule>(rules), scratch_bytes, Type(array_type), Type(fold_type), Op(op),
+                          has_fast_path, LinkKind(link)});
 }
 
 // NOT_HERE: there is no routine for this digest.
@@ -90,7 +95,8 @@ void add_executor(nb::module_& module) {
     module.def("set_computing", [](bool computing) { Executor::computing = computing; });
     using E = PythonExecutor;
     nb::class_<E>(module, "Executor")
-        .def("__init__", &construct, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg().none(), nb::arg(), nb::arg(), nb::keep_alive<1, 6>())
+        .def("__init__", &construct, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg().none(), nb::arg(), nb::arg(),
+             nb::keep_alive<1, 7>())
         .def_prop_ro("try_fast_path", &bind_fast_path<E, try_fast_path>)
         .def("add", &add)
         .def("run", &run_known, nb::arg(), nb::arg(), nb::arg().none())

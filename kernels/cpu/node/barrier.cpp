@@ -3,9 +3,12 @@
 #include <linux/futex.h>
 #include <poll.h>
 #include <sched.h>
+#include <signal.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
+
+#include <cerrno>
 
 #include "../clock.hpp"
 
@@ -23,6 +26,7 @@ namespace {
 constexpr int kFenceAllCores = 2, kRegisterForFences = 4;  // MEMBARRIER_CMD_GLOBAL_EXPEDITED, and its registration
 
 constexpr double kYielding = 0.001;  // seconds in which a rank yields its core before it sleeps
+constexpr double kEnds = 0.01;       // seconds between two looks for ended processes, each of three system calls a rank
 constexpr long kNap = 20'000'000, kShortNap = 200'000;  // nanoseconds
 
 inline void relax() {
@@ -51,13 +55,8 @@ bool membarrier(int command) { return syscall(SYS_membarrier, command, 0, 0) == 
 
 Barrier::Barrier(int rank, int size, Slot* slots, double timeout, bool crowded)
     : leader(size > kMostUngathered ? 0 : kNoLeader), timeout_s(timeout), rank_(rank), size_(size), spins_(crowded ? 20 : 100), slots_(slots),
-      epoch_(slots[rank].arrivals), pidfds_(size, -1) {
+      epoch_(slots[rank].arrivals) {
     slots_[rank_].pid = getpid();
-}
-
-Barrier::~Barrier() {
-    for (int pidfd : pidfds_)
-        if (pidfd >= 0) close(pidfd);
 }
 
 bool Barrier::register_membarrier() { return membarrier(kRegisterForFences) && membarrier(kFenceAllCores); }
@@ -126,11 +125,13 @@ Status Barrier::wait_for(Slot& owner, const Word& watched, Word& futex) {
 
 // `begin` moves on by the time for which the job was suspended.
 Status Barrier::sleep(const Word& watched, Word& futex, double& begin) {
-    for (double looked = begin, signals_due = begin + kSignals; !reached(watched, epoch_);) {
+    for (double looked = begin, signals_due = begin + kSignals, ends_due = begin; !reached(watched, epoch_);) {
         const double before = std::exchange(looked, now());
         if (looked - before > kSuspended) begin += looked - before - kSuspended;
         waiting_since.store(begin, std::memory_order_relaxed);
-        const Status reason = looked - begin >= timeout_s ? STALLED : why_in_vain();
+        const bool looks_for_ends = looked >= ends_due;
+        if (looks_for_ends) ends_due = looked + kEnds;
+        const Status reason = looked - begin >= timeout_s ? STALLED : why_in_vain(looks_for_ends);
         if (reason != DONE) return reached(watched, epoch_) ? DONE : reason;  // a rank may arrive and then end
 
         const bool moves_messages = messages && __atomic_load_n(messages, __ATOMIC_RELAXED) > 0;
@@ -146,12 +147,12 @@ Status Barrier::sleep(const Word& watched, Word& futex, double& begin) {
 
 // DONE while there is a reason to wait. A late rank is awaited even after other ranks have left, so that every rank's error names
 // the late rank.
-Status Barrier::why_in_vain() const {
+Status Barrier::why_in_vain(bool looks_for_ends) const {
     if (revoked()) return STALLED;
     bool late = false;
     for (int r = 0; r < size_; ++r) {
         if (!is_missing(r)) continue;
-        if (has_ended(r) && is_missing(r)) return STALLED;
+        if (looks_for_ends && has_ended(r) && is_missing(r)) return STALLED;
         late |= !has_left(r);
     }
     return !late && is_abandoned() ? ABANDONED : DONE;
@@ -199,18 +200,22 @@ bool Barrier::is_missing(int rank) const {
 }
 
 bool Barrier::watch() {
-    for (int r = 0; r < size_; ++r) {
-        if (slots_[r].pid == getpid()) continue;
-        pidfds_[r] = int(syscall(SYS_pidfd_open, pid_t(slots_[r].pid), 0));
-        if (pidfds_[r] < 0) return false;
-    }
-    return true;
+    const int pidfd = int(syscall(SYS_pidfd_open, getpid(), 0));
+    watches_ = pidfd >= 0;
+    if (watches_) close(pidfd);
+    return watches_;
 }
 
-// A pidfd becomes readable when its process ends, also if nobody has waited for the process yet.
+// A pidfd is readable when its process has ended, also if nobody has waited for the process yet. None is kept, since a node may
+// have hundreds of ranks. If Linux has given the number to another process meanwhile, the wait ends at its timeout.
 bool Barrier::has_ended(int rank) const {
-    pollfd process{pidfds_[rank], POLLIN, 0};
-    return process.fd >= 0 && poll(&process, 1, 0) == 1 && (process.revents & POLLIN);
+    if (!watches_) return false;
+    const auto pid = pid_t(slots_[rank].pid);
+    pollfd process{int(syscall(SYS_pidfd_open, pid, 0)), POLLIN, 0};
+    if (process.fd < 0) return kill(pid, 0) < 0 && errno == ESRCH;  // the process is gone, or the descriptors have run out
+    const bool ended = poll(&process, 1, 0) == 1 && (process.revents & POLLIN);
+    close(process.fd);
+    return ended;
 }
 
 std::vector<int> Barrier::ranks_that(bool (Barrier::*holds)(int) const) const {

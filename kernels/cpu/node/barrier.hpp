@@ -12,7 +12,6 @@ class Barrier {
 public:
     // crowded: there are more ranks than cores, so yield early.
     Barrier(int rank, int size, Slot* slots, double timeout_s, bool crowded);
-    ~Barrier();
     Barrier(const Barrier&) = delete;
     Barrier& operator=(const Barrier&) = delete;
 
@@ -77,7 +76,7 @@ private:
     void publish(Word& counter);
     Status wait_for(Slot& owner, const Word& watched, Word& futex);
     Status sleep(const Word& watched, Word& futex, double& begin);
-    Status why_in_vain() const;
+    Status why_in_vain(bool looks_for_ends) const;
     bool is_abandoned() const;
     bool leave(Status reason);
     bool all_reached(std::uint32_t epoch) const;
@@ -91,7 +90,7 @@ private:
     Slot* const slots_;
     std::uint32_t epoch_;  // the number of the last barrier; it wraps
     Status failure_ = DONE;
-    std::vector<int> pidfds_;  // of each other process, or -1
+    bool watches_ = false;
 };
 
 }  // namespace hpcai::cpu

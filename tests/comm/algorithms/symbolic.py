@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Await, Check, Compare, Copy, Fold, OnNode, Receive, Send, split
+from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Await, Check, Compare, Copy, Fold, OnNode, Pack, Receive, Send, split
 
 
 class Simulation:
@@ -63,9 +63,10 @@ class Simulation:
                     del in_flight[slot]
                 case Fold(out, left, right, divisor):
                     touch(out, True)[:] = divided(touch(left, False) + touch(right, False), divisor)
-                case Copy(out, source):
-                    assert not out.overlaps(source)
-                    touch(out, True)[:] = resized(touch(source, False), out.nbytes, self.schedules[rank].widens)
+                case Copy() | Pack():
+                    for out, source in step.copies() if isinstance(step, Pack) else [step]:
+                        assert not out.overlaps(source)
+                        touch(out, True)[:] = resized(touch(source, False), out.nbytes, self.schedules[rank].widens)
                 case OnNode() if rank not in self.node_differs:
                     assert not in_flight
                     touch(step.span, True)

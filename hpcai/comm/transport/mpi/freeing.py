@@ -1,38 +1,37 @@
 """Freeing the MPI communicators that a program has dropped. MPI allows some 2,000 at a time, and all ranks must free one
 together.
 
-Python collects an object at a different time on each rank. So ranks record their dropped communicators and exchange these records
+Python collects an object at a different time on each rank. So ranks record their dropped communicators and count these records
 when they make the next communicator. A communicator is freed then if all its ranks have dropped it.
 """
 
 from __future__ import annotations
 
+import operator
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import NamedTuple
 
-Name = tuple[int, int]
-"""A hash of a communicator's tag and world ranks, and the count of communicators made so far with the same hash."""
-
-
-class RankGroup(Protocol):
-    """The part of a transport that this module uses."""
-
-    @property
-    def ranks(self) -> Sequence[int]:
-        """The world rank of each rank."""
-
-    @property
-    def rank(self) -> int:
-        """This rank's number on the transport."""
-
-    def exchange(self, value: Any) -> list[Any]:
-        """Return the values of all ranks."""
+from hpcai.comm.votes import Voters
 
 
-_FREED: tuple[Sequence[int], Callable[[], object]] = ((), lambda: None)
-"""Placeholder for a communicator that another thread has already freed."""
+class Name(NamedTuple):
+    """Identifies a communicator on all its ranks. turn: how many with this digest were made so far."""
+
+    digest: int
+    size: int
+    turn: int
+
+
+def digest_of(ranks: Sequence[int], tag: int = -1) -> int:
+    """Return a hash of a communicator's world ranks, a compact list. Hashes of integers are equal on all ranks.
+
+    tag: a group's tag, since several threads may make their groups in a different order on each rank.
+    """
+    if isinstance(ranks, range):
+        return hash((tag, -2, ranks[0], ranks[-1], len(ranks)))
+    return hash((tag, *ranks))
 
 
 class DroppedCommunicators:
@@ -40,30 +39,24 @@ class DroppedCommunicators:
 
     def __init__(self) -> None:
         self._counts: Counter[int] = Counter()
-        self._dropped: dict[Name, tuple[Sequence[int], Callable[[], object]]] = {}
+        self._dropped: dict[Name, Callable[[], object]] = {}
 
-    def watch(self, transport: RankGroup, free: Callable[[], object], tag: int = -1, owner: object = None) -> weakref.finalize:
-        """Have all ranks of the transport call `free` once all have dropped the transport. `free` must not keep it alive.
-
-        tag: a group's tag, since several threads may make their groups in a different order on each rank.
-        owner: the object whose end counts instead of the transport's.
-        """
-        digest = hash((tag, *transport.ranks))  # hashes of integers are equal on all ranks
+    def watch(self, owner: object, digest: int, size: int, free: Callable[[], object]) -> weakref.finalize:
+        """Have all `size` ranks of a communicator call `free` once all have dropped `owner`, which `free` must not keep alive."""
         self._counts[digest] += 1
-        finalizer = weakref.finalize(
-            owner or transport, self._dropped.__setitem__, (digest, self._counts[digest]), (transport.ranks, free)
-        )
+        name = Name(digest, size, self._counts[digest])
+        finalizer = weakref.finalize(owner, self._dropped.__setitem__, name, free)
         finalizer.atexit = False
         return finalizer
 
-    def free(self, transport: RankGroup) -> None:
+    def free(self, transport: Voters) -> None:
         """Free each communicator whose ranks all belong to this transport and have all dropped it. Collective."""
-        dropped_by = dict(zip(transport.ranks, transport.exchange(set(self._dropped)), strict=True))
-        for name in sorted(dropped_by[transport.ranks[transport.rank]]):
-            if all(name in dropped_by.get(rank, ()) for rank in self._dropped.get(name, _FREED)[0]):
-                self._dropped.pop(name, _FREED)[1]()
+        dropped_by = transport.allreduce_object(Counter(list(self._dropped)), operator.add)
+        for name in sorted(name for name, count in dropped_by.items() if count == name.size):
+            if (free := self._dropped.pop(name, None)) is not None:  # None: of other ranks, or another thread has freed it
+                free()
 
     def free_all(self) -> None:
         """Free all recorded communicators, once all their ranks are known to have dropped them."""
         for name in sorted(self._dropped):
-            self._dropped.pop(name)[1]()
+            self._dropped.pop(name)()

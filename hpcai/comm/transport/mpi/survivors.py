@@ -17,9 +17,11 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import rank_lists
 from hpcai.comm.protocols import Transport
+from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import library, reductions
-from hpcai.comm.transport.mpi.transport import EXCHANGE_TAG, Family, MpiTransport, ranks_of_color
+from hpcai.comm.transport.mpi.transport import EXCHANGE_TAG, Family, MpiTransport
 from hpcai.comm.transport.tls.route import Route
 from hpcai.core.xp import Array
 
@@ -53,20 +55,21 @@ class SurvivorTransport(MpiTransport):
         self.rank, self.size = members.index(comm.rank), len(members)
 
     def split(self, color: int | None, key: int) -> SurvivorTransport | None:
-        """Split by one exchange, in which the ranks also find a transport number that none of them has used."""
-        entries = self.exchange((color, key, self.family.numbers))
-        self.family.numbers = 1 + max(numbers for *_, numbers in entries)
-        return None if color is None else self._part(ranks_of_color(entries, color), self.family.numbers)
+        """Split by messages, in which the ranks also find a transport number that none of them has used."""
+        members = splitting.find_split(self, color, key).members
+        self.family.numbers = 1 + self.allreduce_object(self.family.numbers, max)
+        return None if color is None else self._part(members, self.family.numbers)
 
     def among(self, members: Sequence[int], tag: int) -> SurvivorTransport:
         """Make a group as `split` does, by messages among the members."""
         temporary = self._part(members, 0)
         temporary.first_tag = self.first_tag + GROUPS + tag - EXCHANGE_TAG
-        self.family.numbers = 1 + max(temporary.exchange(self.family.numbers))
+        self.family.numbers = 1 + temporary.allreduce_object(self.family.numbers, max)
         return self._part(members, self.family.numbers)
 
     def _part(self, members: Sequence[int], number: int) -> SurvivorTransport:
-        comm_ranks, ranks = ([numbering[rank] for rank in members] for numbering in (self.members, self.ranks))
+        comm_ranks = [self.members[rank] for rank in members]
+        ranks = rank_lists.take(self.ranks, members)
         subgroup = SurvivorTransport(self.comm, comm_ranks, self.family, ranks, number, self.route)
         subgroup.voters = self._voters(comm_ranks)
         return subgroup
@@ -87,11 +90,11 @@ class SurvivorTransport(MpiTransport):
         self._maximum_by_messages(out, x)
 
     def library_allreduce(self, x: Array, op: str) -> None:
-        """Reduce without the library's collective: each rank reduces the arrays of all ranks."""
+        """Reduce without the library's collective, along the tree of Python values."""
         ufunc = {"max": np.maximum, "min": np.minimum, "prod": np.multiply}.get(op, np.add)
 
         def reduce(sent: Array) -> None:
-            sent[...] = ufunc.reduce(self.exchange(sent), dtype=sent.dtype)
+            sent[...] = self.allreduce_object(sent, ufunc)
 
         reductions.reduce_by(reduce, x, op, self.size)
 

@@ -7,6 +7,7 @@ then only makes communicators, reports failed ranks and counts the survivors' vo
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import pickle
 import time
 import weakref
@@ -17,13 +18,13 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import rank_lists
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.launch.launcher import pretended_node
 from hpcai.comm.protocols import start_expected
-from hpcai.comm.transport import tree
-from hpcai.comm.transport.mpi import library, reductions, ulfm
-from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
+from hpcai.comm.transport import splitting, tree
+from hpcai.comm.transport.mpi import freeing, library, reductions, ulfm
 from hpcai.comm.transport.mpi.requests import AGREEMENT, MpiRequest
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.comm.transport.tls.route import Route, TlsRequest, meet, require_same_choice
@@ -85,6 +86,7 @@ class MpiTransport:
         self.expected, self.under_way = self.family.expected, self.family.under_way
         self.timeout_s, self.waiting_since, self.waited_s = timeouts.timeout_s(), 0.0, 0.0
         self._was_split = False
+        self._node: int | None = None
         self.idle: dict[tuple[Any, ...], Any] = {}
         self.dropping: weakref.finalize | None = None
         self._key = np.empty(16, np.int64)
@@ -253,27 +255,28 @@ class MpiTransport:
         if self._was_split:  # equal on all ranks
             self.family.dropped.free(self)
         self._was_split = True
-        members = [] if self.route is None else ranks_of_color(self.exchange((color, key)), color)
+        members = splitting.find_split(self, color, key).members
         with self.failing("a split"):
             new_comm = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
-            if color is None:
-                return None
-            ranks = [self.ranks[rank] for rank in members] or new_comm.allgather(self.ranks[self.rank])
-        return self._watched(new_comm, ranks, self.route_among(members, "split"))
+        return None if color is None else self._watched(self._child(new_comm, members, "split"))
 
-    def _watched(self, new_comm: Any, ranks: Sequence[int], route: Route | None, tag: int = -1) -> MpiTransport:
-        """Return a transport on a new communicator, which is freed when all its ranks have dropped the transport."""
-        transport = MpiTransport(new_comm, self.family, ranks, route)
-        transport.dropping = self.family.dropped.watch(transport, partial(_free, new_comm, transport.idle), tag)
-        return transport
+    def _child(self, new_comm: Any, members: Sequence[int], purpose: object) -> MpiTransport:
+        """Return a transport on a new communicator of these ranks."""
+        child = MpiTransport(new_comm, self.family, rank_lists.take(self.ranks, members), self.route_among(members, purpose))
+        child._node = self._node
+        return child
+
+    def _watched(self, child: MpiTransport, tag: int = -1) -> MpiTransport:
+        """Have the child's communicator freed when all its ranks have dropped the child, and return the child."""
+        free = partial(_free, child.comm, child.idle)
+        child.dropping = self.family.dropped.watch(child, freeing.digest_of(child.ranks, tag), child.size, free)
+        return child
 
     def _split_after_exchange(self, color: int | None, key: int) -> MpiTransport | None:
-        entries = self.exchange((color, key))
-        members = ranks_of_color(entries, color)
-        group = self.comm.Get_group().Incl(members)
-        colors = [entry[0] for entry in entries if entry[0] is not None]
+        members, largest = splitting.find_split(self, color, key)
+        group = self.comm.Get_group().Incl(list(members))
         with self.failing("a split"):
-            if len(colors) > len(set(colors)):
+            if largest > 1:
                 new_comm = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
             else:  # groups of one rank, made locally: Split would wait for ever if another rank failed, revoked or not
                 new_comm = None if color is None else self.comm.Create_group(group)
@@ -281,13 +284,13 @@ class MpiTransport:
             return None
         if self.MPI.Group.Compare(new_comm.Get_group(), group) != self.MPI.IDENT:
             raise RankFailed(f"another rank failed in a split, which came out wrong on rank {self.rank}")
-        return MpiTransport(new_comm, self.family, [self.ranks[rank] for rank in members], self.route_among(members, "split"))
+        return self._child(new_comm, members, "split")
 
     def among(self, members: Sequence[int], tag: int) -> MpiTransport:
         """Make the group by MPI_Comm_create_group."""
         with self.failing("the making of a group"):
             new_comm = self.comm.Create_group(self.comm.Get_group().Incl(members), tag)
-        transport = self._watched(new_comm, [self.ranks[rank] for rank in members], self.route_among(members, tag), tag)
+        transport = self._watched(self._child(new_comm, members, tag), tag)
         if not ulfm.enabled():
             self.family.dropped.free(transport)
         return transport
@@ -319,14 +322,19 @@ class MpiTransport:
         _free_all(self.idle)
 
     def node_color(self) -> int:
-        """Return the lowest rank that shares memory with this rank, or a negative number for a simulated node."""
-        lowest = self._lowest_on_node()  # on every rank, since only some may simulate nodes
+        """Return a number for this rank's node, negative for a simulated one. A first transport's first call is collective."""
+        if self._node is None:  # on every rank, since only some may simulate nodes
+            self._node = self._find_node()
         pretended = pretended_node(self.MPI.COMM_WORLD.rank)
-        return lowest if pretended is None else -1 - pretended
+        return self._node if pretended is None else -1 - pretended
 
-    def _lowest_on_node(self) -> int:
+    def _find_node(self) -> int:
+        """Return the lowest rank that shares memory with this one, as MPI says.
+
+        If ranks may fail, or nobody authenticates MPI's answer, return a hash of the machine's identifier instead.
+        """
         if ulfm.enabled() or self.route is not None:
-            return (hosts := self.exchange(boot_id())).index(hosts[self.rank])
+            return int.from_bytes(hashlib.sha256(boot_id().encode()).digest()[:7], "little")
         with self.failing("a split"):
             shared = self.comm.Split_type(self.MPI.COMM_TYPE_SHARED)
             shared.Set_errhandler(self.MPI.ERRORS_RETURN)
@@ -450,7 +458,7 @@ class Family:
     """
 
     def __init__(self) -> None:
-        self.dropped = DroppedCommunicators()
+        self.dropped = freeing.DroppedCommunicators()
         self.transports: weakref.WeakSet[MpiTransport] = weakref.WeakSet()
         self.releases: list[weakref.WeakMethod] = []
         self.expected: dict[Any, list[Any]] = {}

@@ -1,49 +1,116 @@
-"""Memory that the processes of a node share: a file in /dev/shm that all of them map.
+"""Memory that the processes of a node share: a file in memory that all of them map.
 
-The file has no name, so that a crash never leaves it behind: rank 0 opens it as a temporary file and the others open it through
-rank 0's descriptor in /proc. Ranks that do not see rank 0 there, as in containers of their own, open it by a name, which is
-removed once all have opened the file.
+The file has no name, so that a crash never leaves it behind: rank 0 makes it by memfd_create, and the others open it through
+rank 0's descriptor in /proc. Such a file takes no room in /dev/shm, which containers keep small and which MPI needs itself.
+Ranks that do not see rank 0 in /proc, as in containers of their own, open a file in /dev/shm by a name, which is removed once
+all have opened the file.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import mmap
 import os
+import socket
+import sys
 import tempfile
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm import descriptors, votes
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.protocols import Transport
+from hpcai.core import memory as free_memory
+from hpcai.core.text import counted, in_bytes
 from hpcai.core.xp import Array
 
 FOLDER = "/dev/shm"
 
+UNCHECKED_BYTES = 16 << 20
+"""A longer file is made only if the machine has the memory: unlike a full /dev/shm, a lack of it ends processes."""
+
+_warned: set[str] = set()
+"""The advice that this process has given."""
+
+
+class Obstacle(NamedTuple):
+    """Why ranks cannot share memory, and what the user can do."""
+
+    reason: str
+    advice: str
+
 
 def shared(transport: Transport, bytes_per_rank: int) -> Array | None:
-    """Return size * bytes_per_rank zeroed bytes that all ranks of `transport` address; None on all ranks if that fails.
-    Collective.
+    """Return size * bytes_per_rank zeroed bytes that all ranks of `transport` address. Collective.
 
     Each rank reserves its own part, so that it lies near the rank, and a lack of memory shows now, not as a bus error later.
+
+    Returns: None on all ranks if that fails; then rank 0 warns, once for each cause.
     """
-
-    def reserve() -> int:
-        os.posix_fallocate(handle, transport.rank * bytes_per_rank, bytes_per_rank)
-        return 0
-
-    for open_file in (open_without_name, _with_name):
+    nbytes = transport.size * bytes_per_rank
+    descriptors.make_room()
+    obstacle = _lack_of_memory(transport, nbytes)
+    for open_file in () if obstacle else (_in_memory, _with_name):
         handle = open_file(transport)
         try:
-            opened, refused = zip(*transport.exchange((handle >= 0, handle >= 0 and _tried(reserve))), strict=True)
-            if all(opened):
-                return None if any(refused) else _mapped(transport, handle, bytes_per_rank)
+            memory, obstacle = _reserved(transport, handle, bytes_per_rank)
         finally:
             if handle >= 0:
                 os.close(handle)
+        if obstacle is None:
+            return memory
+    assert obstacle is not None
+    if transport.rank == 0:
+        warn(f"{counted(transport.size, 'rank')} cannot share {in_bytes(nbytes)}", obstacle)
     return None
+
+
+def warn(what: str, obstacle: Obstacle) -> None:
+    """Say that ranks of this node fall back to private memory, unless this process has given the same advice before."""
+    if obstacle.advice not in _warned:
+        _warned.add(obstacle.advice)
+        sys.stderr.write(
+            f"hpcai: on {socket.gethostname()}, {what}: {obstacle.reason}. "
+            f"They use private memory, which makes collectives slower; {obstacle.advice}\n"
+        )
+
+
+def _lack_of_memory(transport: Transport, nbytes: int) -> Obstacle | None:
+    if nbytes <= UNCHECKED_BYTES:
+        return None
+    available = transport.broadcast_object(free_memory.available() if transport.rank == 0 else None)
+    if nbytes <= available:
+        return None
+    return Obstacle(f"only {in_bytes(available)} of memory is free", "ask for more memory, or start fewer ranks on a node")
+
+
+def _reserved(transport: Transport, handle: int, bytes_per_rank: int) -> tuple[Array | None, Obstacle | None]:
+    """Reserve this rank's part, and map the file. Return the memory, and the lowest rank's obstacle. Collective."""
+    memory = None
+    obstacle = None
+    if handle < 0:
+        advice = f"let the ranks of a node share /proc or a writable {FOLDER}, and check ulimit -n"
+        obstacle = Obstacle(f"rank {transport.ranks[transport.rank]} cannot open their common file", advice)
+    else:
+        try:
+            os.ftruncate(handle, transport.size * bytes_per_rank)
+            os.posix_fallocate(handle, transport.rank * bytes_per_rank, bytes_per_rank)
+            memory = _mapped(transport, handle, bytes_per_rank)
+        except OSError as error:
+            obstacle = _obstacle_of(error, handle)
+    return memory, votes.first(transport, obstacle)
+
+
+def _obstacle_of(error: OSError, handle: int) -> Obstacle:
+    room = os.fstatvfs(handle)
+    if error.errno == errno.ENOSPC and room.f_blocks:
+        reason = f"{FOLDER} has {in_bytes(room.f_blocks * room.f_frsize)} in all"
+        return Obstacle(reason, f"enlarge it, as by docker run --shm-size or mount -o remount,size=50% {FOLDER}")
+    limits = {errno.EMFILE: "ulimit -n", errno.EFBIG: "ulimit -f", errno.ENOMEM: "ulimit -v and the job's memory"}
+    return Obstacle(error.strerror or str(error), f"check {limits.get(error.errno or 0, 'the limits of the job, by ulimit -a')}")
 
 
 class _Mapping(mmap.mmap):
@@ -72,18 +139,42 @@ def _mapped(transport: Transport, handle: int, bytes_per_rank: int) -> Array:
 
 
 def open_without_name(transport: Any) -> int:
-    """Return a descriptor of the same new file on all ranks, or -1 on ranks that cannot open it. Collective.
+    """Return a descriptor of the same new file in FOLDER on all ranks, or -1 on ranks that cannot open it. Collective.
 
     transport: anything with `rank` and `exchange`, which is called once.
     """
-    handle = _tried(lambda: os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)) if transport.rank == 0 else -1
+    return _through_proc(transport.rank, _file_in_folder, lambda value: transport.exchange(value)[0])
+
+
+def _in_memory(transport: Transport) -> int:
+    """Open a file as `open_without_name` does, but outside FOLDER if Linux allows that."""
+    return _through_proc(transport.rank, _file_in_memory, transport.broadcast_object)
+
+
+def _file_in_folder() -> int:
+    return os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)
+
+
+def _file_in_memory() -> int:
     try:
-        machine, pid, root_handle, *file = transport.exchange((boot_id(), os.getpid(), handle, *_file(handle)))[0]
+        handle = os.memfd_create("hpcai")
+    except (AttributeError, OSError):  # Python was built for an older system, or a sandbox forbids the call
+        return _file_in_folder()
+    with contextlib.suppress(OSError):
+        os.fchmod(handle, 0o600)
+    return handle
+
+
+def _through_proc(rank: int, create: Callable[[], int], broadcast: Callable[[Any], Any]) -> int:
+    """Have rank 0 create a file, and the other ranks open its descriptor. Return the descriptor, or -1."""
+    handle = _tried(create) if rank == 0 else -1
+    try:
+        machine, pid, root_handle, *file = broadcast((boot_id(), os.getpid(), handle, *_file(handle)))
     except BaseException:
         if handle >= 0:
             os.close(handle)
         raise
-    if transport.rank == 0 or root_handle < 0:
+    if rank == 0 or root_handle < 0:
         return handle
     own_handle = _tried(lambda: os.open(f"/proc/{pid}/fd/{root_handle}", os.O_RDWR)) if machine == boot_id() else -1
     if own_handle >= 0 and _file(own_handle) != tuple(file):  # another process's file: rank 0 has a different /proc
@@ -99,10 +190,10 @@ def _with_name(transport: Transport) -> int:
         with contextlib.suppress(OSError):
             handle, name = tempfile.mkstemp(prefix="hpcai-", dir=FOLDER)
     try:
-        name, machine = transport.exchange((name, boot_id()))[0]
+        name, machine = transport.broadcast_object((name, boot_id()))
         if transport.rank and name and machine == boot_id():
             handle = _tried(lambda: os.open(name, os.O_RDWR))
-        transport.exchange(None)  # all have opened it
+        votes.all_true(transport, True)  # all have opened it
     except BaseException:
         if handle >= 0:
             os.close(handle)

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.launch import host, topology
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.protocols import Transport
@@ -58,25 +59,23 @@ class Node:
         self.blocks = self.pool.blocks
         transport.on_failure(self.revoke)
         tuned = (staging.limits(transport.size), barriers.plan(transport.size)) if transport.rank == 0 else None
-        own_settings = (host.boot_id(), host.namespace()), tuned
-        may_attach = os.environ.get("HPCAI_REACH") != "0"
-        pid_spaces, chosen, allowed = zip(
-            *transport.exchange((*own_settings, may_attach)), strict=True
-        )  # also a barrier for the slots
-        same_pid_space, may_attach = len(set(pid_spaces)) == 1, all(allowed)
+        (limits, self.staged_by), (plan, self.planned_by) = transport.broadcast_object(tuned)
+        own_setting = (host.boot_id(), host.namespace()), os.environ.get("HPCAI_REACH") != "0"
+        settings = votes.distinct(transport, own_setting)  # also a barrier for the slots
+        same_pid_space = len({pid_space for pid_space, _ in settings}) == 1
+        may_attach = all(allowed for _, allowed in settings)
         abilities = (
             may_attach and self.native.probe_attach(),
             same_pid_space and self.native.watch(),
             self.native.register_membarrier(),
         )
-        self.reaches, self.notices_ends, has_membarrier = map(all, zip(*transport.exchange(abilities), strict=True))
+        self.reaches, self.notices_ends, has_membarrier = map(all, zip(*votes.distinct(transport, abilities), strict=True))
         if may_attach and same_pid_space and not self.reaches and grant_attach_rights(transport):
-            self.reaches = all(transport.exchange(self.native.probe_attach()))
+            self.reaches = votes.all_true(transport, self.native.probe_attach())
         self.native.use_membarrier(has_membarrier)
         self.native.attaches = self.reaches
         counter = 0 if transport.under_way is None else transport.under_way.buffer_info()[0]
         self.native.serve_python(threading.main_thread().ident, transport.under_way, counter, _progress_of(transport))
-        (limits, self.staged_by), (plan, self.planned_by) = chosen[0]
         self.stage(limits)
         self.follow(plan)
 
@@ -238,9 +237,12 @@ def attach(transport: Transport) -> Node | None:
 
     Returns: None for one rank, for more than MOST_RANKS, without shared memory, without the kernels, and if HPCAI_NODE=0.
     """
-    if not 1 < transport.size <= MOST_RANKS:
+    if transport.size == 1 or not votes.all_true(transport, native.is_native() and os.environ.get("HPCAI_NODE") != "0"):
         return None
-    if not all(transport.exchange(native.is_native() and os.environ.get("HPCAI_NODE") != "0")):
+    if transport.size > MOST_RANKS:
+        if transport.rank == 0:
+            obstacle = mapping.Obstacle(f"the limit is {MOST_RANKS}", "start fewer ranks on a node")
+            mapping.warn(f"{transport.size} ranks cannot share memory", obstacle)
         return None
     slots = transport.shared(native.slot_bytes())
     return None if slots is None else Node(transport, slots)
@@ -258,9 +260,9 @@ def grant_attach_rights(transport: Transport) -> bool:
     job get no access.
     """
     own_lineage = host.ancestors(os.getpid())
-    lineages = transport.exchange(own_lineage)
-    common = [pid for pid in own_lineage if all(pid in lineage for lineage in lineages)]
+    of_all = transport.allreduce_object(set(own_lineage), set.intersection)
+    common = [pid for pid in own_lineage if pid in of_all]
     _allowed_ancestors.update(common[:1])
     # A new name replaces the earlier one, so the most distant ancestor serves all communicators.
     granted = bool(common) and native.kernels().allow_attach([pid for pid in own_lineage if pid in _allowed_ancestors][-1])
-    return all(transport.exchange(granted))
+    return votes.all_true(transport, granted)

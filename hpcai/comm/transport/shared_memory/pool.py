@@ -60,7 +60,7 @@ class BlockPool(Generic[B]):
         """Return the number of a fitting block that all ranks have dropped, or None. Free the unused blocks beyond POOL_BYTES."""
         if not self.blocks:
             return None
-        free = frozenset.intersection(*self._transport.exchange(frozenset(self.dropped)))
+        free = self._transport.allreduce_object(frozenset(self.dropped), frozenset.intersection)
         fits = sorted((self.blocks[i].stride, i) for i in free if stride <= self.blocks[i].stride <= 2 * stride)
         chosen = fits[0][1] if fits else None
         pooled, surplus = 0, []

@@ -136,6 +136,9 @@ class Outgoing(TlsConnection):
                     raise OSError(code, os.strerror(code))
             except OSError as error:
                 self.close()
+                if error.errno in (errno.EMFILE, errno.ENFILE):
+                    self.owner.lose(self.peer, "encryption needs two open files for each peer; raise the limit with ulimit -n")
+                    return
                 problem = self._at_address(error)
                 continue
             self.deadline = time.monotonic() + CONNECT_S

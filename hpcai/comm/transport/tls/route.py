@@ -8,13 +8,11 @@ routes of splits, groups and survivors derive from the first route without a mes
 from __future__ import annotations
 
 import atexit
-import contextlib
 import functools
 import hashlib
 import hmac
 import json
 import os
-import resource
 import secrets
 import time
 from collections import Counter
@@ -23,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import background, checks
+from hpcai.comm import background, checks, descriptors
 from hpcai.comm.launch import host, identity, keyed
 from hpcai.comm.protocols import start_expected
 from hpcai.comm.transport.mpi import ulfm
@@ -214,7 +212,7 @@ def meet(comm: Any) -> Route:
         description = f"rank {rank} (process {remote.pid} on {printable(remote.host)})"
         network.peers.setdefault(name, PeerAddress(description, _endpoints(remote, process)))
         names.append(name)
-    _allow_descriptors(2 * len(network.peers) + STRANGERS)
+    descriptors.make_room(2 * len(network.peers) + STRANGERS)  # a connection is made when a peer is first addressed
     return Route(network, names, _hash(*records))
 
 
@@ -262,14 +260,6 @@ def _endpoints(remote: host.Process, local: host.Process) -> list[tuple[str, int
     if remote.boot == local.boot and remote.addresses == local.addresses[:ADDRESSES]:
         return [("127.0.0.1", remote.port)]
     return [(address, remote.port) for address in remote.seen_from(local) if address not in (*local.addresses, "127.0.0.1")]
-
-
-def _allow_descriptors(count: int) -> None:
-    """Raise the limit of open files, as far as allowed, if `count` connections would take over half of it."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < 2 * count:
-        with contextlib.suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (2 * count if hard < 0 else min(2 * count, hard), hard))
 
 
 def _hash(*parts: bytes) -> bytes:

@@ -1,0 +1,72 @@
+"""The report of ranks that make different calls. It is collected along a tree, and names ranges of ranks."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.comm import checks, rank_lists
+from hpcai.comm.protocols import Transport
+
+MAX_SIDES = 16
+"""The most different calls that a report shows."""
+
+
+class Calls(NamedTuple):
+    """The calls of some ranks.
+
+    sides: the world ranks of each description, for the MAX_SIDES descriptions of the lowest ranks.
+    key, host_key: the key of all these ranks, as it is and without its device; None if they differ.
+    """
+
+    sides: dict[str, Sequence[int]]
+    key: checks.Key | None
+    host_key: checks.Key | None
+
+    @property
+    def differ_only_in_devices(self) -> bool:
+        """Whether the ranks make the same call, but only some of them on a GPU."""
+        return self.key is None and self.host_key is not None
+
+
+def collect(transport: Transport, description: str, key: checks.Key) -> Calls:
+    """Return the calls of all ranks. Collective."""
+    own_rank = rank_lists.single(transport.ranks[transport.rank])
+    return transport.allreduce_object(Calls({description: own_rank}, key, checks.without_device(key)), _merged)
+
+
+def report(calls: Calls, size: int) -> str:
+    """Return the text of the error. size: the number of ranks."""
+    sides = [f"{name_ranges(ranks)}: {text}" for text, ranks in calls.sides.items()]
+    if unnamed := size - sum(map(len, calls.sides.values())):
+        sides.append(f"the calls of {unnamed} more are not shown")
+    return f"ranks disagree in a collective. {'; '.join(sides)}. All ranks must make the same calls in the same order."
+
+
+def name_ranges(ranks: Sequence[int]) -> str:
+    """Return ranks as text: few one by one, and many by their ranges.
+
+    >>> name_ranges([3, 1]), name_ranges([*range(5), 7, *range(9, 4000)])
+    ('ranks 3, 1', 'ranks 0-4, 7, 9-3999')
+    """
+    if len(ranks) <= checks.MAX_NAMED_RANKS:
+        return checks.name_ranks(list(ranks))
+    numbers = np.sort(rank_lists.as_array(ranks))
+    gaps = np.flatnonzero(np.diff(numbers) > 1) + 1
+    shown = np.split(numbers, gaps[: checks.MAX_NAMED_RANKS])[: checks.MAX_NAMED_RANKS]
+    text = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in shown)
+    if unnamed := len(numbers) - sum(map(len, shown)):
+        text += f" and {unnamed} more"
+    return f"ranks {text}"
+
+
+def _merged(lower: Calls, higher: Calls) -> Calls:
+    sides = rank_lists.merged(lower.sides, higher.sides)
+    return Calls(
+        sides=dict(itertools.islice(sides.items(), MAX_SIDES)),
+        key=lower.key if lower.key == higher.key else None,
+        host_key=lower.host_key if lower.host_key == higher.host_key else None,
+    )

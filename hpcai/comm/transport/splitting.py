@@ -1,0 +1,48 @@
+"""How the ranks of a transport find their nodes, and their groups in a split, without a value for each rank."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.comm import rank_lists
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.protocols import Transport
+
+
+class Split(NamedTuple):
+    """The outcome of a split.
+
+    members: the ranks of this rank's color, ordered by (key, rank); empty if it has no color.
+    largest: the size of the largest group.
+    """
+
+    members: Sequence[int]
+    largest: int
+
+
+def find_layout(transport: Transport) -> NodeLayout:
+    """Return the layout of the transport's ranks. Collective."""
+    if transport.size == 1:
+        return NodeLayout.of_sizes([1])
+    own = {transport.node_color(): rank_lists.single(transport.rank)}
+    return NodeLayout.of_nodes(transport.allreduce_object(own, rank_lists.merged).values())
+
+
+def find_split(transport: Transport, color: int | None, key: int) -> Split:
+    """Return this rank's group. Collective."""
+    own = {}
+    if color is not None:
+        own = {("ranks", color): rank_lists.single(transport.rank), ("keys", color): rank_lists.single(key)}
+    lists = transport.allreduce_object(own, rank_lists.merged)
+    largest = max(map(len, lists.values()), default=0)
+    if color is None:
+        return Split((), largest)
+    ranks = lists["ranks", color]
+    keys = lists["keys", color]
+    if isinstance(keys, range) and keys.step > 0:
+        return Split(ranks, largest)
+    order = np.argsort(rank_lists.as_array(keys), kind="stable")
+    return Split(rank_lists.compact(rank_lists.as_array(ranks)[order]), largest)
