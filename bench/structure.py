@@ -29,7 +29,7 @@ LAYERS = {
             "reduce parallel coupling data",
             "strategies inference torch embeddings",
             "train predict export generate",
-            "report shrink submit doctor registry rl recommend",
+            "report shrink submit doctor bench registry rl recommend",
             "serve __main__",
         ),
         1,

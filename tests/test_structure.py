@@ -51,7 +51,7 @@ LIBRARIES = {
     "tensorboardX": {"monitor/tensorboard.py"},
     "gymnasium": {"rl/library.py"},
     "pynvml": {"monitor/nvidia.py"},
-    "matplotlib": {"predict/confusion.py", "train/reporting/curve.py", "train/reporting/trace.py"},
+    "matplotlib": {"bench/plot.py", "predict/confusion.py", "train/reporting/curve.py", "train/reporting/trace.py"},
     "torch": {str(path.relative_to(PACKAGE)) for path in (PACKAGE / "torch").rglob("*.py")},
 }
 
@@ -133,7 +133,7 @@ def test_public_names_are_there():
 def test_every_module_has_its_mirror_or_is_tested_through_one():
     """tests/ mirrors hpcai/: no test folder without its package."""
     for folder in (Path(__file__).parent).iterdir():
-        if any(folder.glob("test_*.py")) and folder.name not in ("bench", "cuda", "released"):  # cuda mirrors kernels/cuda
+        if any(folder.glob("test_*.py")) and folder.name not in ("cuda", "released"):  # cuda mirrors kernels/cuda
             assert (PACKAGE / folder.name).is_dir(), folder
 
 
