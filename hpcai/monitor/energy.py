@@ -134,6 +134,24 @@ class Meter:
         self._read_at = now
 
 
+def merge_by_machine(a: Mapping[str, Reading], b: Mapping[str, Reading]) -> dict[str, Reading]:
+    """Return the readings of two sets of ranks as one for each machine. If any is no measurement, only such a one is left.
+
+    >>> merge_by_machine({"a": Reading({("gpus", "0"): 5.0})}, {"a": Reading({("gpus", "0"): 6.0, ("gpus", "1"): 2.0})})
+    {'a': Reading(joules={('gpus', '0'): 6.0, ('gpus', '1'): 2.0}, why_not='')}
+    """
+    if reasons := [(reading.why_not, machine) for side in (a, b) for machine, reading in side.items() if reading.why_not]:
+        why_not, machine = min(reasons)
+        return {machine: Reading({}, why_not)}
+    merged = {**a, **b}
+    for machine in a.keys() & b.keys():
+        joules = dict(a[machine].joules)
+        for counter, used in b[machine].joules.items():
+            joules[counter] = max(used, joules.get(counter, 0.0))
+        merged[machine] = Reading(joules)
+    return merged
+
+
 def sum_over_machines(readings: Sequence[tuple[str, Reading]]) -> dict[str, Any]:
     """Return the energy of all machines: "joules" by source, or the reason under "not_measured" if any machine has no
     measurement.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import prod
 from typing import NamedTuple
 
@@ -67,28 +67,37 @@ def owners(shapes: Sequence[tuple[int, int]], ranks: int) -> list[int]:
     >>> owners([(8, 8), (8, 32), (8, 8), (8, 8)], 2)
     [1, 0, 1, 1]
     """
-    work, owned_by = [0] * ranks, [0] * len(shapes)
+    work = [0] * min(ranks, len(shapes))
+    owned_by = [0] * len(shapes)
     for i in sorted(range(len(shapes)), key=lambda i: -prod(shapes[i]) * min(shapes[i])):
         owned_by[i] = work.index(min(work))
         work[owned_by[i]] += prod(shapes[i]) * min(shapes[i])
     return owned_by
 
 
-def gather_messages(held: Sequence[Sequence[Elements]], owned_by: Sequence[int]) -> list[Message]:
+def offers(held: Iterable[Elements], rank: int, ranks: int, owned_by: Sequence[int]) -> dict[Elements, int]:
+    """Return for the elements that a rank has how many places after their owner the rank comes, in a circle of all ranks."""
+    return {elements: (rank - owned_by[elements.matrix]) % ranks for elements in held}
+
+
+def nearest_offers(a: Mapping[Elements, int], b: Mapping[Elements, int]) -> dict[Elements, int]:
+    """Merge the `offers` of two sets of ranks. Several ranks may have the same elements; the nearest after the owner sends."""
+    return {**a, **b} | {elements: min(a[elements], b[elements]) for elements in a.keys() & b.keys()}
+
+
+def gather_messages(nearest: Mapping[Elements, int], ranks: int, owned_by: Sequence[int]) -> list[Message]:
     """Return the messages by which every owner gets its whole matrices, in an order that all ranks know.
 
-    held: for each rank the elements that it has; several ranks may have the same. owned_by: the owner of each matrix.
+    nearest: the merged `offers` of all ranks. owned_by: the owner of each matrix.
 
     >>> half, rest = Elements(0, 0, 8), Elements(0, 8, 16)
-    >>> [(m.elements.start, m.source, m.to) for m in gather_messages([[half], [rest], [half], [rest]], [2])]
+    >>> by_rank = [offers([held], rank, 4, [2]) for rank, held in enumerate([half, rest, half, rest])]
+    >>> from functools import reduce
+    >>> [(m.elements.start, m.source, m.to) for m in gather_messages(reduce(nearest_offers, by_rank), 4, [2])]
     [(0, 2, 2), (8, 3, 2)]
     """
-    holders: dict[Elements, list[int]] = {}
-    for rank, of_rank in enumerate(held):
-        for elements in of_rank:
-            holders.setdefault(elements, []).append(rank)
     messages = []
-    for elements, ranks in sorted(holders.items()):
+    for elements, distance in sorted(nearest.items()):
         owner = owned_by[elements.matrix]
-        messages.append(Message(elements, min(ranks, key=lambda rank: (rank - owner) % len(held)), owner))
+        messages.append(Message(elements, (owner + distance) % ranks, owner))
     return messages

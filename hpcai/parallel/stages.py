@@ -166,7 +166,7 @@ def divide(
     if ranks == 1:
         return Stages(whole, (slice(0, len(whole.layers)),), ((),), ((),)), None
     groups = measure(whole, x, dtype) if timed else by_weights(whole, x.shape[1], mesh.tp.size)
-    seconds = mesh.world.allgather_object([group.seconds for group in groups])[0]
+    seconds = mesh.world.broadcast_object([group.seconds for group in groups])
     spans = [slice(*span) for span in cut] if cut and cut[-1][1] == len(groups) else balanced_cut(seconds, ranks * chunks)
     own = [groups[span] for span in spans[mesh.pp.rank :: ranks]]
     layers = [slice(stage[0].span.start, stage[-1].span.stop) for stage in own]

@@ -14,7 +14,8 @@ from hpcai.compress.codec import Codec
 from hpcai.core.choices import OFF, WHOLE_MODEL, Choice, because
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
-from hpcai.reduce.combine import MAX_GATHERING, by_gather, by_scatter, by_sum, exact
+from hpcai.ops.blocks import BLOCK
+from hpcai.reduce.combine import MAX_GATHERING, by_gather, by_scatter_of_blocks, by_sum, exact
 from hpcai.reduce.integer_sum import integer_sum
 from hpcai.reduce.power_sgd import ArraySpec, power_sgd
 from hpcai.reduce.reducer import Reducer
@@ -26,19 +27,25 @@ MakeReducer = Callable[[str, int, Sequence[ArraySpec], int], Reducer]
 _RATIO = re.compile(r"([0-9]*\.)?[0-9]+(e-?[0-9]{1,3})?")
 
 
-def _cheapest(codec: Codec, ranks: int) -> Reducer:
+def _cheapest(codec: Codec, ranks: int, field_bytes: Sequence[int] = ()) -> Reducer:
     """Return the reducer of a codec with the cheapest collective for the number of ranks. `by_scatter` gathers on two nodes."""
-    return by_gather(codec) if ranks <= MAX_GATHERING else by_scatter(codec)
+    return by_gather(codec) if ranks <= MAX_GATHERING else by_scatter_of_blocks(codec, field_bytes)
 
 
 @dataclass(frozen=True)
 class _PlainCodec:
-    """Makes the reducer of a codec without an argument, with the cheapest collective for the number of ranks."""
+    """Makes the reducer of a codec without an argument, with the cheapest collective for the number of ranks.
+
+    bits: of each element in a payload. has_scales: whether an f32 for each block comes before the elements.
+    """
 
     codec: Callable[[], Codec]
+    bits: int
+    has_scales: bool = True
 
     def __call__(self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
-        return _cheapest(self.codec(), ranks)
+        element_bytes = BLOCK * self.bits // 8
+        return _cheapest(self.codec(), ranks, (4, element_bytes) if self.has_scales else (element_bytes,))
 
 
 @dataclass(frozen=True)
@@ -85,14 +92,14 @@ def _power_sgd(argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
 
 CODECS = {
     "none": Choice("no compression", _fixed(exact)),
-    "bf16": Choice("bfloat16", _PlainCodec(cast.bf16)),
-    "fp16": Choice("IEEE half precision", _PlainCodec(cast.fp16)),
+    "bf16": Choice("bfloat16", _PlainCodec(cast.bf16, bits=16, has_scales=False)),
+    "fp16": Choice("IEEE half precision", _PlainCodec(cast.fp16, bits=16, has_scales=False)),
     "fp8": Choice(
-        "8-bit floating point (e4m3) with a scale for each block", _PlainCodec(quantize.fp8), source="arXiv:2209.05433"
+        "8-bit floating point (e4m3) with a scale for each block", _PlainCodec(quantize.fp8, bits=8), source="arXiv:2209.05433"
     ),
-    "int8": Choice("8-bit levels with a scale for each block", _PlainCodec(quantize.int8), source="arXiv:1610.02132"),
-    "int4": Choice("4-bit levels with a scale for each block", _PlainCodec(quantize.int4), source="arXiv:1610.02132"),
-    "sign": Choice("signs with a scale for each block", _PlainCodec(sign.sign), source="arXiv:1802.04434"),
+    "int8": Choice("8-bit levels with a scale for each block", _PlainCodec(quantize.int8, bits=8), source="arXiv:1610.02132"),
+    "int4": Choice("4-bit levels with a scale for each block", _PlainCodec(quantize.int4, bits=4), source="arXiv:1610.02132"),
+    "sign": Choice("signs with a scale for each block", _PlainCodec(sign.sign, bits=1), source="arXiv:1802.04434"),
     "int8sum": Choice("8-bit levels, which the all-reduce sums as integers", _fixed(integer_sum)),
     "dynamiq:BITS": Choice(
         "BITS bits on average (default: 5), more for blocks of large values", _dynamiq, source="arXiv:2602.08923"

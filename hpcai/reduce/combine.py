@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import threading
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -23,6 +23,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
 from hpcai.reduce import by_node
+from hpcai.reduce.block_rows import BlockRows
 from hpcai.reduce.reducer import Reduced, Reducer, State, chunks_of, in_default_float_mode, with_chunks
 
 PART = 1 << 18
@@ -32,6 +33,12 @@ PIECE = 1 << 18
 """Elements that `by_scatter` sends of a chunk at a time. With shorter pieces int4 was slower than with whole chunks
 (bench/results/compression.md).
 """
+
+MAX_CODED_IN_TURN = 8
+"""Up to this many ranks or nodes, `by_scatter` calls the codec for each one's chunk."""
+
+SHORT_CHUNK = 1 << 16
+"""For chunks of up to this many elements, calls from Python take longer than the copies that coding all at once needs."""
 
 MAX_GATHERING = 2
 """Up to this many ranks or nodes, gathering payloads sends no more bytes than scattering them."""
@@ -151,6 +158,20 @@ def by_scatter(codec: Codec) -> Reducer:
 
     Source: the two errors of Tang et al., arXiv:1905.05957.
     """
+    return by_scatter_of_blocks(codec, ())
+
+
+def by_scatter_of_blocks(codec: Codec, field_bytes: Sequence[int]) -> Reducer:
+    """Return `by_scatter(codec)`, which codes the short chunks of many ranks in one call. That changes no bit.
+
+    field_bytes: the form of the codec's payloads (see block_rows.py); empty if they have no such form.
+    """
+
+    def exchange(x: Array, residual: Array, comm: Collectives, state: ScatterState) -> _Exchanged:
+        has_short_chunks = comm.size > MAX_CODED_IN_TURN and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK
+        if field_bytes and has_short_chunks and namespace(x) is np:
+            return _scatter_at_once(codec, BlockRows(x.size, comm.size, field_bytes), x, residual, comm, state)
+        return _scatter(codec, x, residual, comm, state)
 
     def init(x: Array) -> State:
         return ScatterState(codec.init(x), codec.init(x), zero_residual(x))
@@ -170,13 +191,13 @@ def by_scatter(codec: Codec) -> Reducer:
     def scatter(x: Array, residual: Array, comm: Collectives, state: ScatterState, feedback: bool) -> Reduced:
         levels = levels_of(comm)
         if levels is None:
-            return _finish(codec, x, residual, comm, state, _scatter(codec, x, residual, comm, state))
+            return _finish(codec, x, residual, comm, state, exchange(x, residual, comm, state))
 
         def along_rail(chunk: slice) -> _Exchanged:
             if levels.nodes <= MAX_GATHERING:
                 gathered = _gather(codec, partial(encode_keeping, codec), x[chunk], residual[chunk], levels.rail, state.first)
                 return gathered._replace(state=state._replace(first=gathered.state))
-            scattered = _scatter(codec, x[chunk], residual[chunk], levels.rail, state._replace(owed=state.owed[chunk]))
+            scattered = exchange(x[chunk], residual[chunk], levels.rail, state._replace(owed=state.owed[chunk]))
             return scattered._replace(state=scattered.state._replace(owed=state.owed))
 
         by_node.require_equal_length(x.size, x, comm)
@@ -264,6 +285,37 @@ def _scatter(codec: Codec, x: Array, residual: Array, comm: Collectives, state: 
             decode_into(x[piece], codec, _unpack(row, layout))
         nbytes += 2 * rows.nbytes
     return _Exchanged(ScatterState(first, second, owner_residual), nbytes - 2 * x.nbytes)
+
+
+def _scatter_at_once(
+    codec: Codec, table: BlockRows, x: Array, residual: Array, comm: Collectives, state: ScatterState
+) -> _Exchanged:
+    """As `_scatter`, with the same few calls of the codec for any number of ranks."""
+    (encoded,), first = encode_keeping(codec, x, residual, state.first)
+    second = state.second
+    owned = owned_chunk(x.size, comm.size, comm.rank)
+    sent = _row_buffer(np, comm.size, table.row_bytes, turn=0)
+    table.pack(sent, encoded)
+
+    def average_owned(received: Array) -> Array:
+        nonlocal second
+        rows = _row_buffer(np, comm.size, table.row_bytes, turn=2)
+        mean = x[owned]
+        if not mean.size:
+            return rows
+        block_count = blocks.block_count(mean.size)
+        terms = np.empty((comm.size, block_count * blocks.BLOCK), np.float32)
+        assert codec.put is not None
+        codec.put(terms.reshape(-1), (table.unpack_equal(received, block_count).view(encoded.dtype),), 1.0 / comm.size)
+        with np.errstate(all="ignore"):
+            mean[:] = np.add.reduce(terms, axis=0, initial=-0.0)[: mean.size]  # adds row after row, as `_decode_mean` does
+        (encoded_mean,), second = encode_keeping(codec, mean, state.owed[owned], second)
+        table.pack(rows, encoded_mean, blocks=slice(owned.start // blocks.BLOCK, blocks.block_count(owned.stop)))
+        return rows
+
+    for rows in comm.exchange_each([sent], average_owned):
+        decode_into(x, codec, (table.unpack(rows)[: encoded.nbytes].view(encoded.dtype),))
+    return _Exchanged(ScatterState(first, second, state.owed), 2 * sent.nbytes - 2 * x.nbytes)
 
 
 def _finish(codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, exchanged: _Exchanged | None) -> Reduced:

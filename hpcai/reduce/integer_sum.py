@@ -17,6 +17,9 @@ from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
 SMALLEST_SCALE = 2.0**-126
 
+MAX_RANKS = 32767
+"""More ranks would leave no level besides 0 in a lane of 16 bits."""
+
 
 def integer_sum() -> Reducer:
     """Return a reducer of levels -limit..limit; a block's largest magnitude on any rank has the level limit = 127 // P.
@@ -54,6 +57,6 @@ def lanes_for(ranks: int) -> tuple[int, np.dtype]:
     """
     if ranks < 32:
         return 127 // ranks, np.dtype(np.uint8)
-    if ranks > 32767:
+    if ranks > MAX_RANKS:
         raise ValueError(f"int8sum supports up to 32,767 ranks, got {ranks}")
     return 32767 // ranks, np.dtype(np.uint16)

@@ -8,6 +8,8 @@ don't count", HotOS 2021; Dixit et al., arXiv:2102.11245.
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import operator
 import os
 import socket
 from collections import Counter
@@ -21,6 +23,7 @@ from hpcai.comm import pipelined
 from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.levels import Levels
+from hpcai.comm.votes import all_true, any_true, distinct
 from hpcai.core.xp import Array, to_host
 from hpcai.errors import RankMismatch, SilentCorruption
 
@@ -105,6 +108,8 @@ def _digests(arrays: Mapping[str, Any], caller: str) -> dict[str, Hashable]:
 
 def outvoted(comm: Communicator, values: Mapping[str, Hashable]) -> Fault | None:
     """Return the ranks whose values differ from the majority's; None if all ranks have the same values. Collective."""
+    if all_true(comm, comm.broadcast_object(dict(values)) == dict(values)):
+        return None
     gathered = comm.allgather_object(dict(values))
     names = dict.fromkeys(name for of_rank in gathered for name in of_rank)
     differing = [name for name in names if len({of_rank.get(name) for of_rank in gathered}) > 1]
@@ -144,8 +149,10 @@ def cross_check(
         return parts
 
     rounds = [(0, own), (1, replayed)]
-    differs = any(first != second for (_, first), (_, second) in by_part(rounds))
-    if not (differs if world is None or world is comm else any(world.allgather_object(differs))):
+    differs = False
+    if not _cancel_out(comm, members, own, replayed):
+        differs = any(first != second for (_, first), (_, second) in by_part(rounds))
+    if not (differs if world is None or world is comm else any_true(world, differs)):
         return None
     rounds += [(shift, digest_at(shift)) for shift in FURTHER_SHIFTS]
     wrong, suspects, random = set[int](), set[int](), False
@@ -163,9 +170,22 @@ def cross_check(
     return Fault(problem, _in_job(comm, wrong | suspects), not suspects, random)
 
 
+def _cancel_out(comm: Communicator, members: Sequence[int], own: Hashable, replayed: Hashable) -> bool:
+    """Return whether every member's result has the same text as its replay, without gathering them. Collective.
+
+    A result and its replay are hashed with the number of their part, so equal pairs vanish from the XOR over all members.
+    """
+    mark = 0
+    if comm.rank in members:
+        place = members.index(comm.rank)
+        for part, value in ((place, own), ((place - 1) % len(members), replayed)):
+            mark ^= int.from_bytes(hashlib.blake2b(repr((part, value)).encode(), digest_size=16).digest(), "little")
+    return comm.allreduce_object(mark, operator.xor) == 0
+
+
 def merged(comm: Communicator, fault: Fault | None) -> Fault | None:
     """Return the faults that groups of ranks of `comm` have found as one, on all ranks. Collective."""
-    faults = list(dict.fromkeys(filter(None, comm.allgather_object(fault))))
+    faults = list(filter(None, distinct(comm, fault)))
     if len(faults) < 2:
         return next(iter(faults), None)
     return faults[0]._replace(ranks=tuple(sorted({rank for fault in faults for rank in fault.ranks})), certain=False)
@@ -178,7 +198,9 @@ def _in_job(comm: Communicator, ranks: Iterable[int]) -> tuple[int, ...]:
 def as_error(comm: Communicator, fault: Fault) -> SilentCorruption:
     """Return the error for a fault that all ranks of `comm` know, with the hosts of the ranks at fault. Collective."""
     cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
-    places = dict(comm.allgather_object((comm.transport.ranks[comm.rank], (socket.gethostname(), cores))))
+    own_rank = comm.transport.ranks[comm.rank]
+    own_place = {own_rank: (socket.gethostname(), cores)} if own_rank in fault.ranks else {}
+    places = comm.allreduce_object(own_place, operator.or_)
     hosts = tuple(dict.fromkeys(places[rank][0] for rank in fault.ranks))
     cores = places[fault.ranks[0]][1]
     core = f", core {min(cores)}" if len(fault.ranks) == len(cores) == 1 else ""
@@ -232,7 +254,7 @@ class Verified:
             raise ValueError("Verified.allreduce expected a writeable, C-contiguous numpy array")
         if op not in _FOLDS or (op == "mean" and x.dtype.kind in "biu"):
             raise ValueError(f"Verified.allreduce expected sum, max, min, or the mean of floats; got {op!r} of {x.dtype}")
-        if len(calls := sorted(set(self.comm.allgather_object(f"{op} of {x.size} {x.dtype}")))) > 1:
+        if len(calls := sorted(distinct(self.comm, f"{op} of {x.size} {x.dtype}"))) > 1:
             raise RankMismatch(f"Verified.allreduce expected the same call on all ranks, got {calls[0]} and {calls[1]}")
         flat, length = x.reshape(-1), max(SEGMENT_BYTES // x.itemsize, 1024 * self.size)
         for start in range(0, flat.size, length):

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.comm.votes import first
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError
@@ -87,8 +88,7 @@ def sum_reports(
     sums = comm.allreduce(np.concatenate([table.reshape(-1), reports[-1].votes]))
     table, votes = sums[: table.size].reshape(table.shape), sums[table.size :]
     if not np.isfinite(table).all():
-        errors = mesh.world.allgather_object(failure)
-        raise next((error for error in errors if error is not None), NonFiniteError("the loss of a replica became infinite"))
+        raise first(mesh.world, failure) or NonFiniteError("the loss of a replica became infinite")
     summed = [
         report._replace(loss_sum=float(loss), targets=int(targets), grad_norm=float(norm), votes=np.zeros_like(votes))
         for report, (loss, targets, norm, _) in zip(reports, table, strict=True)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import bundle, finding, format, weights
-from hpcai.comm import guest, job
+from hpcai.comm import guest, job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import handles
@@ -311,14 +311,13 @@ def _resolve_options(comm: Communicator, user_values: dict[str, Any], options: d
     """Return the options, the same on all ranks except for the user's objects, of which each rank keeps its own. Collective."""
     wrapped = {kind: own_name.as_option(value, kind) for kind, value in user_values.items() if value is not None}
     resolved = comm.on_root(lambda: parser.from_values(wrapped | data_files.with_loader_options(user_values["data"], options)))
-    named = comm.allgather_object(
-        {kind: "" if isinstance(wrapper, own_name.UserObject) else wrapper for kind, wrapper in wrapped.items()}
-    )
-    for rank, rank_names in enumerate(named):
-        if rank_names.keys() != named[0].keys() or any(bool(rank_names[kind]) != bool(named[0][kind]) for kind in rank_names):
-            raise UsageError(
-                f"model, data or optimizer are not given in the same way on rank {rank} as on rank 0; give the same on all ranks"
-            )
+    are_objects = frozenset((kind, isinstance(wrapper, own_name.UserObject) or not wrapper) for kind, wrapper in wrapped.items())
+    _, *other_ranks = votes.distinct(comm, are_objects).values()
+    if other_ranks:
+        raise UsageError(
+            f"model, data or optimizer are not given in the same way on rank {other_ranks[0]} as on rank 0; "
+            "give the same on all ranks"
+        )
     if isinstance(wrapped.get("data"), own_name.UserObject):
         require_no_shards(comm, user_values["data"], SHARDING_ADVICE)
     _require_all_ranks(comm, resolved)

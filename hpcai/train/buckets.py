@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.cost_model import Constants
 from hpcai.comm.launch import host
@@ -79,7 +80,7 @@ def overlap_gain_s(bucket_bytes: Sequence[int], layout: NodeLayout, constants: C
 
 def overlap_pays(comm: Communicator, bucket_bytes: Sequence[int], on_gpu: bool) -> bool:
     """Return, on all ranks, whether a thread beside backward can shorten the step. Collective."""
-    spare_core = all(comm.allgather_object(on_gpu or host.has_spare_core()))
+    spare_core = votes.all_true(comm, on_gpu or host.has_spare_core())
     return overlap_gain_s(bucket_bytes, comm.layout, comm.selection().constants, spare_core) > 0
 
 

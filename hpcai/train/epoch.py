@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 from collections.abc import Iterator
 from time import perf_counter
@@ -11,12 +12,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import format, naming, shards
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.errors import RankMismatch
-from hpcai.inference.metrics import MAX_LISTED, MetricAccumulator, class_metrics, regression_metrics
+from hpcai.inference.metrics import MAX_LISTED, MetricAccumulator, RegressionMoments, class_metrics, regression_metrics
 from hpcai.inference.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor
 from hpcai.inference.sampling import sample_text
 from hpcai.strategies.sharded import Sharded, weight_norm
@@ -30,6 +32,12 @@ from hpcai.train.replica import Replica
 from hpcai.train.reporting import trace
 from hpcai.train.run import TrainingRun, sample_buffer
 from hpcai.train.setup import data
+
+MAX_MERGED_IN_ORDER = 256
+"""Up to this many ranks, rank 0 merges their regression errors in the order of the ranks. More ranks merge them in a tree."""
+
+MAX_RETURNED_RANKS = 1024
+"""With more ranks, only summary.json lists each rank's waiting time; the summary that every rank gets has an empty list."""
 
 
 def after_step(run: TrainingRun) -> None:
@@ -113,10 +121,11 @@ def _require_equal_replicas(run: TrainingRun) -> None:
     if mesh.dp.size == 1 or run.options.zero or run.options.guard:  # one rank updates a shard; the guard has compared more
         return
     position = mesh.tp.rank, mesh.pp.rank
-    checksums = mesh.world.allgather_object((position, shards.checksum(to_host(run.replica.params).view("u1").data)))
-    for rank, (rank_position, digest) in enumerate(checksums):
-        first = next(i for i, (other_position, _) in enumerate(checksums) if other_position == rank_position)
-        if digest != checksums[first][1]:
+    checksum = shards.checksum(to_host(run.replica.params).view("u1").data)
+    first_ranks: dict[tuple[int, int], int] = {}
+    for (rank_position, _), rank in votes.distinct(mesh.world, (position, checksum)).items():
+        first = first_ranks.setdefault(rank_position, rank)
+        if rank != first:
             raise RankMismatch(
                 f"after step {run.progress.step:,} the parameters of rank {rank} differ from those of rank {first}; your own "
                 "gradients and optimizers must be the same functions on all ranks, and change only their own output arrays"
@@ -147,7 +156,7 @@ def finish(run: TrainingRun) -> RunResult:
     """Write and print the results of the whole run. Collective."""
     options = run.options
     run.reporter.settle()
-    timelines = trace.gather(run.replica)
+    timelines = trace.gather(run.replica, all_ranks=bool(options.trace_file))
     with run.replica.agreed():
         text = ""
         if count := options.sample_bytes:
@@ -156,7 +165,14 @@ def finish(run: TrainingRun) -> RunResult:
             text = sample_text(_predictor(run.replica), tokens, vocabulary, options.context, count, options.seed)
         metrics = _detailed_metrics(run) | _early_stopping_summary(run)
     last = run.saver.store.path(naming.name_of(run.progress.step))
-    summary, digest = run.comm.on_root(lambda: (run.reporter.finish(timelines, text, metrics), format.digest(last)))
+
+    def write_results() -> tuple[dict[str, Any], str]:
+        summary = run.reporter.finish(timelines, text, metrics)
+        if "waiting" in summary and run.comm.size > MAX_RETURNED_RANKS:
+            summary = summary | {"waiting": summary["waiting"] | {"waited_s": []}}
+        return summary, format.digest(last)
+
+    summary, digest = run.comm.on_root(write_results)
     return RunResult(summary, run.progress.history, last, digest, run.dataset, run.options, run.comm)
 
 
@@ -197,10 +213,24 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     weight = float(sums[2]) if len(metrics.weight) else targets
     errors, outputs = dict[str, float | None](), list[dict[str, float | None]]()
     if not dataset.classes and metrics.predicts:
-        errors, outputs = regression_metrics(mesh.world.allgather_object(tally.moments), dataset.target_unit)
+        errors, outputs = regression_metrics([_merged_moments(mesh.world, tally.moments)], dataset.target_unit)
     targets = weight if dataset.is_packed else targets
     accuracy = float(sums[1]) / targets if dataset.classes and replica.whole.loss.counts else None
     return Evaluation(float(sums[0]) / weight if weight else 0.0, accuracy, errors, outputs, tally.counts)
+
+
+def _merged_moments(comm: Communicator, own: RegressionMoments | None) -> RegressionMoments | None:
+    """Return the moments of all ranks' samples. Collective."""
+    if comm.size > MAX_MERGED_IN_ORDER:
+        return comm.allreduce_object(own, _merge)
+    by_rank = comm.gather_object(own)
+    return comm.broadcast_object(None if by_rank is None else functools.reduce(_merge, by_rank))
+
+
+def _merge(a: RegressionMoments | None, b: RegressionMoments | None) -> RegressionMoments | None:
+    if a is None or b is None:
+        return a or b
+    return a.merge(b)
 
 
 def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, Array]]:
@@ -208,10 +238,12 @@ def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, A
     mesh, xp = replica.mesh, namespace(replica.params)
     elements = max(math.prod(dataset.shape), dataset.outputs * dataset.targets_a_sample)
     size = max(1, min(BATCH_SIZE // dataset.targets_a_sample, MAX_ELEMENTS // elements))
-    samples = namespace(dataset.x_test).arange(dataset.test_samples)
-    index = sharding.shard(samples, mesh.dp.rank, mesh.dp.size, shares=replica.shares)
+    start = sharding.shard_start(dataset.test_samples, mesh.dp.rank, mesh.dp.size, shares=replica.shares)
+    stop = sharding.shard_start(dataset.test_samples, mesh.dp.rank + 1, mesh.dp.size, shares=replica.shares)
+    index = namespace(dataset.x_test).arange(start, stop)
+    longest = int(mesh.dp.allreduce(np.array([len(index)]), "max")[0])
     buffer = sample_buffer(dataset, size, replica)
-    for begin in range(0, max(mesh.dp.allgather_object(len(index))), size):
+    for begin in range(0, longest, size):
         x, target = (to_library(array, xp) for array in take(dataset, index[begin : begin + size], buffer, train=False))
         yield x.copy() if mesh.pp.size > 1 else x, target  # a pipeline holds several batches at once
 

@@ -9,10 +9,12 @@ fit, all ranks compute the step again.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from time import perf_counter
 
 import numpy as np
 
+from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
 from hpcai.nn import models
@@ -26,6 +28,9 @@ from hpcai.train.replica import Replica
 
 MARGIN = 8
 """From step to step the largest magnitude may grow by up to 2**8, or shrink by up to 2**16, before a step is computed again."""
+
+UNITS_IN_ONE = 1 << 1074
+"""Every finite f64 is an integer multiple of 1 / UNITS_IN_ONE."""
 
 
 def sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: float, step: int) -> tuple[list[float], float] | None:
@@ -57,11 +62,24 @@ def sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: float
     integers.from_fixed_into(replica.buffers.grads, sums, reproducible.unit_for(guess))
     grains = [target[start : start + replica.grain] for start in range(0, len(x), replica.grain)]
     weights = [weight for grain in grains for weight in weights_of(replica.model.loss, grain)]
-    gathered = comm.allgather_object((losses, np.array(replica.extra_sums(step)), weights))
-    extra_sums = np.sum([extra for _, extra, _ in gathered], axis=0).tolist()
+    extra_sums = comm.allreduce(np.array(replica.extra_sums(step))).tolist()  # exact: votes, and numbers that one rank gives
     if replica.model.loss.is_weighted:
-        extra_sums.append(math.fsum(weight for *_, of_rank in gathered for weight in of_rank))
-    return [math.fsum(loss for of_rank, *_ in gathered for loss in of_rank), *extra_sums], perf_counter() - before
+        extra_sums.append(exact_sum(comm, weights))
+    return [exact_sum(comm, losses), *extra_sums], perf_counter() - before
+
+
+def exact_sum(comm: Communicator, values: Sequence[float]) -> float:
+    """Return the sum of all ranks' values, rounded once as by math.fsum, and so the same however they are divided. Collective."""
+    own_finite = 0
+    own_others = 0.0
+    for value in values:
+        if math.isfinite(value):
+            numerator, denominator = value.as_integer_ratio()
+            own_finite += numerator * (UNITS_IN_ONE // denominator)
+        else:
+            own_others += value
+    finite, others = comm.allreduce_object((own_finite, own_others), lambda a, b: (a[0] + b[0], a[1] + b[1]))
+    return finite / UNITS_IN_ONE if math.isfinite(others) else others
 
 
 def _pass(

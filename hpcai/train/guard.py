@@ -11,12 +11,13 @@ import contextlib
 import dataclasses
 import json
 import math
+import operator
 from collections.abc import Callable, Hashable
 from functools import partial
 
 import numpy as np
 
-from hpcai.comm import deadlines
+from hpcai.comm import deadlines, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.data import sharding
@@ -48,11 +49,12 @@ def require_equal_arithmetic(options: Options, comm: Communicator) -> None:
     if not options.guard:
         return
     libraries = f"numpy {np.__version__}, BLAS for {blas.architecture()}, kernels for {native.lanes()}"
-    kinds = comm.allgather_object(f"{libraries}, threads: {blas.threads or 'default'}")
-    if (other := next((rank for rank, kind in enumerate(kinds) if kind != kinds[0]), None)) is not None:
+    kinds = votes.distinct(comm, f"{libraries}, threads: {blas.threads or 'default'}")
+    if len(kinds) > 1:
+        expected, actual, *_ = kinds
         raise UsageError(
-            f"--guard expected the same arithmetic on all ranks, got ({kinds[0]}) on rank 0 and ({kinds[other]}) on rank "
-            f"{other}; take nodes of one kind, and set OMP_NUM_THREADS"
+            f"--guard expected the same arithmetic on all ranks, got ({expected}) on rank 0 and ({actual}) on rank "
+            f"{kinds[actual]}; take nodes of one kind, and set OMP_NUM_THREADS"
         )
 
 
@@ -188,9 +190,10 @@ def _is_random(run: TrainingRun, fault: Fault, members: int, own_digest: Callabl
         return True  # all ranks do not fail at once
     draws = replay_random.draws_unseeded(own_digest)
     varies = len({own_digest() for _ in range(REPETITIONS)}) > 1
-    reports = mesh.world.allgather_object((mesh.dp.rank, draws, varies))
-    varying_replicas = {replica for replica, _, varies in reports if varies}
-    return any(draws for _, draws, _ in reports) or len(varying_replicas) > 1
+    if votes.any_true(mesh.world, draws):
+        return True
+    varying_replicas = mesh.world.allreduce_object({mesh.dp.rank} if varies else set(), operator.or_)
+    return len(varying_replicas) > 1
 
 
 def _share_of(run: TrainingRun, own: Batch, part: int, replayer: int) -> Batch:
@@ -283,11 +286,11 @@ def _untrained_fault(replica: Replica) -> Fault | None:
     damaged = state.damaged()
     if replica.mesh.dp.rank in replica.guard.dropped:  # it computes nothing with its constants, which stay damaged
         damaged = [name for name in damaged if name not in state.constants]
-    by_rank = {world.transport.ranks[rank]: names for rank, names in enumerate(world.allgather_object(damaged[:1])) if names}
+    own = {world.transport.ranks[world.rank]: damaged[0]} if damaged else {}
+    by_rank = world.allreduce_object(own, operator.or_)
     if not by_rank:
         return None
-    (name,) = by_rank[min(by_rank)]
-    return Fault(f"bits of {name} have changed", tuple(sorted(by_rank)), certain=True)
+    return Fault(f"bits of {by_rank[min(by_rank)]} have changed", tuple(sorted(by_rank)), certain=True)
 
 
 def _act(run: TrainingRun, fault: Fault, when: str) -> None:

@@ -9,6 +9,7 @@ from time import perf_counter
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError
@@ -189,8 +190,8 @@ def _non_finite_loss(replica: Replica, x: Array, step: int, loss: float) -> NonF
     message = f"the loss became {loss} in step {step + 1}"
     if not replica.mesh.only_dp or isinstance(replica.weights, GatheredParameters):
         return NonFiniteError(message)
-    origins = replica.role.group.allgather_object(
-        models.first_non_finite(replica.model, replica.weights, models.caches(replica.model), x)
-    )
-    rank, where = next(((r, w) for r, w in enumerate(origins) if w), (0, f"the loss ({replica.model.loss.name})"))
-    return NonFiniteError(f"{message}; it was first produced by {where} on rank {replica.role.group.transport.ranks[rank]}")
+    group = replica.role.group
+    layer = models.first_non_finite(replica.model, replica.weights, models.caches(replica.model), x)
+    origin = votes.first(group, (group.rank, layer) if layer else None)
+    rank, where = origin or (0, f"the loss ({replica.model.loss.name})")
+    return NonFiniteError(f"{message}; it was first produced by {where} on rank {group.transport.ranks[rank]}")

@@ -15,7 +15,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.compress.codec import Codec, add_decoded
 from hpcai.core.xp import Array, namespace
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
-from hpcai.strategies.decentralised.topology import Round, Topology
+from hpcai.strategies.decentralised.topology import TOPOLOGIES, Round, Topology
 from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Wrapped, get_state, wrapping
 
 CHUNK_ELEMENTS = 1 << 20
@@ -44,8 +44,10 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
     def publish(state: State) -> None:
         replica, params = get_state(state, DivergedReplicas), state.buffers.params
         if replica.local_steps > 0:
-            terms = topology.round(replica.across.size, replica.local_steps - 1, seed)
-            if _is_global(replica.local_steps, global_every) or len(terms) == replica.across.size:  # the complete graph
+            # A round of the complete graph would have P terms of P sources each.
+            is_global = _is_global(replica.local_steps, global_every) or topology is TOPOLOGIES["complete"]
+            terms = [] if is_global else topology.round(replica.across.size, replica.local_steps - 1, seed)
+            if is_global or len(terms) == replica.across.size:  # among few replicas other topologies are complete too
                 replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
             else:
                 mix_into(params, replica.across, peers(terms, replica.across.rank))

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 
+from hpcai.comm import votes
 from hpcai.comm.background import Background, Deferred
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import all_or_none
@@ -95,7 +96,7 @@ def diverging(inner: Strategy, warmup: int = 0, background: bool = False, elasti
     def init(setup: Setup) -> DivergedReplicas:
         whole, local = setup.mesh, replica_mesh(setup.mesh)
         inner_state, across = inner.init(setup._replace(mesh=local)), whole.dp
-        carrier = Background() if background and all(across.allgather_object(across.transport.serves_threads())) else Deferred()
+        carrier = Background() if background and votes.all_true(across, across.transport.serves_threads()) else Deferred()
         params = inner_state.buffers.params.copy()
         return DivergedReplicas(
             inner_state, whole.world, local.world, across, setup.buckets, setup.algorithm, warmup, carrier, params, elastic

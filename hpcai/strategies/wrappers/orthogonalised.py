@@ -16,7 +16,7 @@ from math import prod
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.optim import clip, orthogonal
-from hpcai.parallel.matrices import Elements, HiddenMatrix, Message, gather_messages, owners
+from hpcai.parallel.matrices import Elements, HiddenMatrix, Message, gather_messages, nearest_offers, offers, owners
 from hpcai.strategies.sharded import Sharded, widen
 from hpcai.strategies.strategy import Setup, State, Strategy, Totals, UpdateSlices, Wrapped, get_state, wrapping
 
@@ -29,7 +29,7 @@ class Orthogonalised(Wrapped):
     """The state of `orthogonalised`.
 
     base: the innermost state; comm: the ranks of this pipeline stage; segments: for each matrix, this rank's elements and their
-    segments; owned_by: the owner of each matrix; messages: bring the matrices to their owners.
+    segments; owned_by: the owner of each matrix; messages: this rank's, which bring matrices to their owners.
     """
 
     base: Sharded
@@ -51,9 +51,10 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
         assert comm is not None
         segments, base.updated = split_segments(base.buffers.segments, matrices)
         owned_by = owners([matrix.shape for matrix in matrices], comm.size)
-        messages = gather_messages(
-            comm.allgather_object([elements for of_matrix in segments for elements in of_matrix]), owned_by
-        )
+        held = [elements for of_matrix in segments for elements in of_matrix]
+        nearest = comm.allreduce_object(offers(held, comm.rank, comm.size, owned_by), nearest_offers)
+        all_messages = gather_messages(nearest, comm.size, owned_by)
+        messages = [message for message in all_messages if comm.rank in (message.source, message.to)]
         return Orthogonalised(inner_state, base, comm, segments, owned_by, messages)
 
     def update(state: Orthogonalised, totals: Totals, step: int, lr: float) -> None:

@@ -89,5 +89,8 @@ def finite_sum(loss: float, comm: Communicator) -> float:
     """Return the sum of the ranks' losses, with the mean of the others in place of each loss that is not finite; NaN if half of
     the losses or more are not finite. Collective.
     """
-    finite = [value for value in comm.allgather_object(loss) if math.isfinite(value)]
+    losses = np.zeros(comm.size)
+    losses[comm.rank] = loss
+    comm.allgather(losses)
+    finite: list[float] = losses[np.isfinite(losses)].tolist()
     return sum(finite) / len(finite) * comm.size if 2 * len(finite) > comm.size else math.nan

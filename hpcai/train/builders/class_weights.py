@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean, name_list
 from hpcai.core.xp import Array
@@ -99,15 +100,17 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
     """Return (classes,) int64 counts of training samples. If samples are not in memory, each rank reads its shard. Collective."""
     if dataset.samples is None:
         return np.bincount(dataset.y_train, minlength=dataset.classes)
+    start = sharding.shard_start(dataset.train_samples, comm.rank, comm.size)
+    stop = sharding.shard_start(dataset.train_samples, comm.rank + 1, comm.size)
     counts, failure = np.zeros(dataset.classes, np.int64), None
     try:
-        _count_into(counts, dataset, sharding.shard(np.arange(dataset.train_samples), comm.rank, comm.size))
+        _count_into(counts, dataset, np.arange(start, stop))
     except Exception as error:
         failure = error
-    failures = comm.allgather_object(None if failure is None else f"{type(failure).__name__}: {failure}")
+    first = votes.first(comm, None if failure is None else f"{type(failure).__name__}: {failure}")
     if failure is not None:
         raise failure
-    if first := next((message for message in failures if message), None):
+    if first:
         raise DataError(f"another rank could not count the classes: {first}")
     return comm.allreduce(counts)
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import to_library
 from hpcai.data.dataset import Dataset
@@ -37,12 +38,14 @@ def library(options: Options, comm: Communicator) -> Any:
             problem = device.bf16_problem()
     except UsageError as error:
         problem = str(error)
-    problems = comm.allgather_object(problem)
-    failed = [rank for rank, message in enumerate(problems) if message]
-    if failed and options.device == "cuda":
-        where = f" on rank {failed[0]}" if len(failed) < comm.size else ""
-        raise UsageError(f"--device cuda{where}: {problems[failed[0]]}; to train on the CPU, take the device cpu")
-    return np if failed else xp
+    failure = votes.first(comm, (comm.rank, problem) if problem else None)
+    if failure is None:
+        return xp
+    if options.device != "cuda":
+        return np
+    rank, reason = failure
+    where = "" if votes.all_true(comm, problem) else f" on rank {rank}"
+    raise UsageError(f"--device cuda{where}: {reason}; to train on the CPU, take the device cpu")
 
 
 def to_device(dataset: Dataset, xp: Any) -> Dataset:

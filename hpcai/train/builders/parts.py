@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core import choices
 from hpcai.core.arena import Layout
@@ -42,7 +43,7 @@ from hpcai.strategies.wrappers.orthogonalised import orthogonalised
 from hpcai.strategies.wrappers.pruned import PruningPlan
 from hpcai.strategies.wrappers.tied import tied
 from hpcai.train.builders import class_weights, user_objects
-from hpcai.train.options import compatibility, own_name
+from hpcai.train.options import compatibility, own_name, rank_limits
 from hpcai.train.options.options import Options
 
 PRUNING_STEPS = 20
@@ -69,6 +70,7 @@ def check(options: Options, ranks: int) -> None:
     axes = meshes.sizes(options.mesh, ranks)
     compatibility.check_mesh(options, *axes)
     compatibility.check_start(options, axes.dp)
+    rank_limits.check(options, axes.dp)
     if options.model == "gpt":
         gpt.check(gpt_shape(options), axes.tp)
     if options.model == "llama":
@@ -116,13 +118,13 @@ def overlaps(options: Options, mesh: Mesh) -> bool:
     in_buckets = strategies.has_servers(options) or options.strategy == "sync"
     if options.overlap == "never" or comm.size == 1 or not mesh.only_dp or options.zero > 1 or not in_buckets:
         return False
-    if not all(comm.allgather_object(comm.transport.serves_threads())):
+    if not votes.all_true(comm, comm.transport.serves_threads()):
         if options.overlap == "always":
             raise UsageError(
                 f"--overlap always needs MPI_THREAD_SERIALIZED, which {comm.transport.describe()} does not offer here"
             )
         return False
-    return options.overlap == "always" or len(set(comm.allgather_object(comm.transport.node_color()))) > 1
+    return options.overlap == "always" or len(comm.layout.nodes) > 1
 
 
 def build_model(options: Options, dataset: Dataset, split: Split = WHOLE) -> Model:

@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import Array
@@ -128,13 +129,14 @@ def synchronize_model(model: Model, initial: Array, comm: Communicator) -> None:
     Collective. Raises: UsageError, on all ranks, if names or shapes of parameters differ between ranks.
     """
     slots = [(slot.name, slot.shape) for slot in model.layout.slots]
-    for rank, rank_slots in enumerate(all_slots := comm.allgather_object(slots)):
-        if rank_slots != all_slots[0]:
-            expected, actual = next(pair for pair in zip_longest(all_slots[0], rank_slots) if pair[0] != pair[1])
-            raise UsageError(
-                f"the model is not the same on all ranks: rank 0 has {_describe_slot(expected)} "
-                f"where rank {rank} has {_describe_slot(actual)}"
-            )
+    pairs = zip_longest(comm.broadcast_object(slots), slots)
+    own_difference = next(((comm.rank, *pair) for pair in pairs if pair[0] != pair[1]), None)
+    if first_difference := votes.first(comm, own_difference):
+        rank, expected, actual = first_difference
+        raise UsageError(
+            f"the model is not the same on all ranks: rank 0 has {_describe_slot(expected)} "
+            f"where rank {rank} has {_describe_slot(actual)}"
+        )
     if is_external(model):
         comm.broadcast(initial)
 
@@ -179,17 +181,21 @@ def require_same_function(model: Model, initial: Array, dataset: Dataset, comm: 
     params[zeros] = np.random.default_rng(0).random(np.count_nonzero(zeros), np.float32)
 
     def losses() -> Array:
-        """Return the (ranks, pairs) losses of pairs of samples; a single number could agree by chance."""
-        own = [_loss_of(model, params, x[i : i + 2], target[i : i + 2]) for i in range(0, len(x), 2)]
-        return np.array(comm.allgather_object(own))
+        """Return this rank's losses of pairs of samples; a single number could agree by chance."""
+        return np.array([_loss_of(model, params, x[i : i + 2], target[i : i + 2]) for i in range(0, len(x), 2)])
 
-    first = losses()
+    own = losses()
+    if votes.all_true(comm, np.array_equal(own, comm.broadcast(own.copy()), equal_nan=True)):
+        return
+    first = np.zeros((comm.size, own.size))
+    first[comm.rank] = own
+    comm.allgather(first)
     medians = np.sort(first, axis=0)[comm.size // 2]
     with np.errstate(all="ignore"):
         differs = np.abs(first - medians) > TOLERANCE * np.abs(medians).mean()
     if not differs.any() or (tolerant and 2 * differs.any(1).sum() < comm.size):
         return
-    if all(np.array_equal(losses(), first) for _ in range(REPETITIONS)):
+    if all(votes.all_true(comm, np.array_equal(losses(), own)) for _ in range(REPETITIONS)):
         rank, pair = np.argwhere(differs)[0]
         raise UsageError(
             f"expected the same model on all ranks, got the loss {first[rank, pair]:.6g} on rank {rank} and "

@@ -90,7 +90,7 @@ def _welcome(run: TrainingRun, comm: Communicator, with_data: bool = False) -> R
     before = run.reporter.recoveries, run.lost, run.failed_at
     share_of_cores, token = host.cores_per_rank(), run.reporter.token
     invitation = Invitation(run.options, *now, run.membership.target_size, share_of_cores, *before, token, run.in_script)
-    comm.allgather_object(invitation)
+    comm.broadcast_object(invitation)
     if with_data:
         broadcast_dataset(comm, lambda: run.dataset)
     alive = set(range(run.comm.size))
@@ -121,7 +121,7 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     whether it joins them.
     """
     comm.transport.connect_all()
-    invitation = comm.allgather_object(None)[0]
+    invitation = comm.broadcast_object(None)
     assert isinstance(invitation, Invitation)
     blas.limit_threads(invitation.cores)
     if dataset is None:

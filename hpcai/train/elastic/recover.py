@@ -145,8 +145,9 @@ def _rebuild(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]
     alive, old = {report.rank for report in reports}, run.replica
     _require_shards(run, {rank for report in reports for rank in report.shards})
     _align_step(run, reports)
-    histories = comm.allgather_object(dataclasses.asdict(run.progress))
-    progress = Progress(**max(histories, key=lambda fields: len(fields["history"])))
+    # The longest history counts, and of equally long ones the lowest rank's.
+    _, negated_rank = comm.allreduce_object((len(run.progress.history), -comm.rank), max)
+    progress = Progress(**comm.broadcast_object(dataclasses.asdict(run.progress), -negated_rank))
     if progress.privacy is not None:
         ledger.count_repetition(progress.privacy)
     if old.role.servers and not old.role.lockstep and comm.size == 1:

@@ -141,14 +141,17 @@ def _describe(
         comm.on_root(lambda: resume.require_free(options))
         replica.strategy.restored(replica.state)
     done, total = 0 if progress is None else progress.step, parts.total_steps(options, dataset)
-    by_rank = comm.allgather_object(_persistent_bytes(replica))
-    by_use = {use: max(rank_bytes[use] for rank_bytes in by_rank) for use in by_rank[0]}
+    by_use = comm.allreduce_object(_persistent_bytes(replica), _larger_by_use)
     by_use[memory_check.ACTIVATIONS] = activation_bytes
     comm.on_root(lambda: _print_plan(options, dataset, replica, layers, by_use, done, total))
     times = [_step_seconds(replica, *inputs) for inputs in islice(_steps(options, dataset, replica), TIMED_STEPS)]
     with replica.agreed():  # waits for exchanges that are still under way
         step_s = float(comm.allreduce(np.array([statistics.median(times[1:])]), "max")[0])
         comm.on_root(lambda: _print_time(step_s, max(0, total - done)))
+
+
+def _larger_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
+    return {use: max(a[use], b[use]) for use in a}
 
 
 def _persistent_bytes(replica: Replica) -> dict[str, int]:

@@ -54,7 +54,9 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
     auto_compress.require_plain(options)
     memory_check.require(options, dataset, comm)
     replica = new_replica(options, dataset, comm)
-    computing = comm.allgather_object(auto_compress.own_computing_s(replica, options, dataset, comm))
+    by_rank = np.zeros(comm.size)
+    by_rank[comm.rank] = auto_compress.own_computing_s(replica, options, dataset, comm)
+    computing = comm.allgather(by_rank).tolist()
     reduced = auto_compress.predicted(options, replica, dataset, comm, auto_compress.CANDIDATES)
     params = replica.params.copy()  # not zeros, which the lossless codec would send in no time
     neighbours = peers(TOPOLOGIES["exp"].round(comm.size, 0, options.seed), comm.rank)

@@ -1,6 +1,6 @@
 """Statistics of all ranks during a run: waiting times, the residual of compression, energy and free disk space.
 
-Rank 0 requests them every few seconds by a vote (see signals.py), so that all ranks gather them after the same step.
+Rank 0 requests them every few seconds by a vote (see signals.py), so that all ranks combine them after the same step.
 """
 
 from __future__ import annotations
@@ -8,9 +8,12 @@ from __future__ import annotations
 import math
 import os
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 from time import perf_counter
-from typing import Any
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
@@ -34,6 +37,38 @@ MAX_LISTED_RANKS = 64
 """With more ranks than this, waiting times are not reported by rank; only the slowest rank is named."""
 
 
+class Totals(NamedTuple):
+    """The statistics of some ranks since the last time. Parameter servers always wait, so they count only for the last two.
+
+    waited_s: the sum of the waiting times. least_waited: the shortest of them, and its rank.
+    by_rank: the waiting times; empty if there are more than MAX_LISTED_RANKS ranks.
+    shortest_s, longest_s: of the times that ranks spent in steps.
+    residual: the largest norm; None without error feedback.
+    readings: of each machine's energy.
+    """
+
+    waited_s: float = 0.0
+    least_waited: tuple[float, int] = (math.inf, 0)
+    by_rank: tuple[tuple[int, float], ...] = ()
+    shortest_s: float = math.inf
+    longest_s: float = 0.0
+    residual: float | None = None
+    readings: Mapping[str, energy.Reading] = {}
+
+    def merge(self, other: Totals) -> Totals:
+        """Return the statistics of both sets of ranks."""
+        residuals = [norm for norm in (self.residual, other.residual) if norm is not None]
+        return Totals(
+            waited_s=self.waited_s + other.waited_s,
+            least_waited=min(self.least_waited, other.least_waited),
+            by_rank=tuple(sorted(self.by_rank + other.by_rank)),
+            shortest_s=min(self.shortest_s, other.shortest_s),
+            longest_s=max(self.longest_s, other.longest_s),
+            residual=float(np.max(residuals)) if residuals else None,
+            readings=energy.merge_by_machine(self.readings, other.readings),
+        )
+
+
 class RankStats:
     """This rank's statistics. due: the time at which rank 0 requests them again."""
 
@@ -51,23 +86,38 @@ class RankStats:
 
     def compare(self, replica: Replica, comm: Communicator, waiting: stragglers.WaitTimer) -> dict[str, Any]:
         """Return the statistics of all ranks, as the values of the event "ranks". Collective."""
-        began, times = perf_counter(), (waiting.waited_s, waiting.spent_s)
-        since, self.before = [now - before for now, before in zip(times, self.before, strict=True)], times
-        local = (*since, residual_norm(replica), (self.machine, self.meter.read()))
-        spent_s = perf_counter() - began
-        by_rank = comm.allgather_object(local)
-        self.due = perf_counter() + max(INTERVAL_S, spent_s / MAX_OVERHEAD)
-        waited, spent, residuals, readings = zip(*by_rank, strict=True)
-        norms = [norm for norm in residuals if norm is not None]
-        self.energy = energy.sum_over_machines(readings)
-        values = {"energy": self.energy, "residual": max(norms, default=None), "free_bytes": self._free_bytes()}
         workers = comm.size - waiting.servers
-        if 1 < workers <= MAX_LISTED_RANKS:
-            values["waited_s"] = list(waited[:workers])
-        if workers > 1 and min(spent[:workers]) > MIN_SPAN_S:
-            late = stragglers.find_straggler(list(waited[:workers]), max(spent[:workers]))
-            values |= {"waiting_share": late["share"], "late_rank": late["late_rank"]}
+        began = perf_counter()
+        own = self._own_totals(replica, comm.rank, workers, waiting)
+        spent_s = perf_counter() - began
+        totals = comm.allreduce_object(own, Totals.merge)
+        self.due = perf_counter() + max(INTERVAL_S, spent_s / MAX_OVERHEAD)
+        self.energy = energy.sum_over_machines(list(totals.readings.items()))
+        free_bytes = self._free_bytes() if comm.rank == 0 else None  # a request to the shared file system
+        values = {"energy": self.energy, "residual": totals.residual, "free_bytes": free_bytes}
+        if workers > 1 and totals.by_rank:
+            values["waited_s"] = [waited_s for _, waited_s in totals.by_rank]
+        if workers > 1 and totals.shortest_s > MIN_SPAN_S:
+            least_s, late_rank = totals.least_waited
+            cost_s = stragglers.straggler_cost_s(totals.waited_s, least_s, workers)
+            values |= {"waiting_share": cost_s / totals.longest_s, "late_rank": late_rank}
         return values
+
+    def _own_totals(self, replica: Replica, rank: int, workers: int, waiting: stragglers.WaitTimer) -> Totals:
+        """Return this rank's statistics since the last call."""
+        waited_s = waiting.waited_s - self.before[0]
+        spent_s = waiting.spent_s - self.before[1]
+        self.before = waiting.waited_s, waiting.spent_s
+        own = Totals(residual=residual_norm(replica), readings={self.machine: self.meter.read()})
+        if rank >= workers:
+            return own
+        return own._replace(
+            waited_s=waited_s,
+            least_waited=(waited_s, rank),
+            by_rank=((rank, waited_s),) if workers <= MAX_LISTED_RANKS else (),
+            shortest_s=spent_s,
+            longest_s=spent_s,
+        )
 
     def _free_bytes(self) -> int | None:
         try:

@@ -27,7 +27,6 @@ from hpcai.inference import metrics
 from hpcai.monitor import Sink, energy, journal
 from hpcai.monitor.event import Kind
 from hpcai.monitor.steps import KEPT_STEPS, MetricsFile
-from hpcai.parallel.schedules import TimedAction
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
@@ -237,7 +236,7 @@ class Reporter:
         if self.progress.initial_loss is not None and record["test_loss"] > self.progress.initial_loss:
             self._warn_of_rise("the test loss", record["test_loss"])
 
-    def finish(self, timelines: list[list[TimedAction]], text: str, extras: dict[str, Any]) -> dict[str, Any]:
+    def finish(self, timelines: trace.Timelines, text: str, extras: dict[str, Any]) -> dict[str, Any]:
         """Write the summary, plot and trace, print the tables and the sampled text, and return the summary. Call it on rank 0.
 
         timelines: of the last step, by rank. extras: the summary's entries about classes, outputs and the best epoch.
@@ -266,7 +265,7 @@ class Reporter:
             written.append(self.folder / "loss.png")
         if self.options.trace_file:
             written += trace.write_outputs(Path(self.options.trace_file), timelines, self.replica, self.options)
-            if not any(timelines):
+            if not any(timelines.values()):
                 self.line.print("no step was made, so there is no trace")
         print(summaries.table(summary, written, self.dataset.target_name), flush=True)
         if by_class := metrics.format_class_table(summary, self.dataset.classes):
@@ -292,7 +291,7 @@ class Reporter:
         if self.metrics is not None:
             self.metrics.close()
 
-    def _summary(self, timelines: list[list[TimedAction]]) -> dict[str, Any]:
+    def _summary(self, timelines: trace.Timelines) -> dict[str, Any]:
         last = self.progress.history[-1]
         summary = {
             "ranks": self.comm.size,

@@ -39,23 +39,27 @@ class WaitTimer:
         return sum(comm.waited_s for comm in self.comm.family if not is_level(comm))
 
     def settle(self) -> None:
-        """Compare the ranks and set `summary`; it stays None with one rank or only one step. Collective."""
-        times = self.comm.allgather_object((self.waited_s, self.spent_s))[: self.comm.size - self.servers]
+        """Compare the ranks, and set `summary` on rank 0; it stays None with one rank or only one step. Collective."""
+        by_rank = self.comm.gather_object((self.waited_s, self.spent_s))
+        times = (by_rank or [])[: self.comm.size - self.servers]
         if len(times) > 1 and all(spent for _, spent in times):
             self.summary = find_straggler([waited for waited, _ in times], max(spent for _, spent in times))
 
 
 def find_straggler(waited_s: list[float], spent_s: float) -> dict[str, Any]:
-    """Return the straggler and its cost. The straggler is the rank that waited least, since the others waited for it. Time that
-    all ranks waited equally does not count.
+    """Return the straggler and its cost. The straggler is the rank that waited least, since the others waited for it.
 
     >>> find_straggler([3.0, 1.0, 3.5], 20.0)
     {'waited_s': [3.0, 1.0, 3.5], 'late_rank': 1, 'cost_s': 2.25, 'share': 0.1125}
     """
     least = min(waited_s)
-    late = waited_s.index(least)
-    cost_s = (sum(waited_s) - least) / (len(waited_s) - 1) - least
-    return {"waited_s": waited_s, "late_rank": late, "cost_s": cost_s, "share": cost_s / spent_s}
+    cost_s = straggler_cost_s(sum(waited_s), least, len(waited_s))
+    return {"waited_s": waited_s, "late_rank": waited_s.index(least), "cost_s": cost_s, "share": cost_s / spent_s}
+
+
+def straggler_cost_s(total_s: float, least_s: float, ranks: int) -> float:
+    """Return how much longer the other ranks waited on average than the straggler, from the sum and the least of all waits."""
+    return (total_s - least_s) / (ranks - 1) - least_s
 
 
 def row(summary: dict[str, Any]) -> list[tuple[str, str]]:

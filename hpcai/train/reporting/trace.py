@@ -18,27 +18,41 @@ from hpcai.train.replica import Replica
 COLORS = {"F": "tab:blue", "B": "tab:green", "I": "tab:cyan", "W": "tab:olive"}
 NAMES = {"F": "forward", "B": "backward", "I": "backward, input", "W": "backward, weights"}
 
+MAX_PLOTTED_RANKS = 64
+"""The plot shows the first so many ranks; the trace file has all."""
 
-def gather(replica: Replica) -> list[list[TimedAction]]:
-    """Return the work of all ranks of the world in the last step, in seconds since the first start. Collective.
+Timelines = dict[int, list[TimedAction]]
+"""The work of some ranks in a step, by their ranks in the world, ascending."""
+
+
+def gather(replica: Replica, all_ranks: bool) -> Timelines:
+    """Return on rank 0 the work in the last step, in seconds since the first start; nothing on other ranks. Collective.
 
     A barrier aligns the clocks of different nodes.
+
+    Args:   all_ranks: False takes only the ranks of rank 0's pipeline.
     """
-    replica.mesh.world.barrier()
+    mesh = replica.mesh
+    mesh.world.barrier()
     now = perf_counter()
-    by_rank = replica.mesh.world.allgather_object(
-        [(*work.action, work.start - now, work.end - now) for work in replica.pipeline.timeline]
-    )
-    begin = min((work[3] for works in by_rank for work in works), default=0.0)
-    return [[TimedAction(schedules.Action(*work[:3]), work[3] - begin, work[4] - begin) for work in works] for works in by_rank]
+    own = [(*work.action, work.start - now, work.end - now) for work in replica.pipeline.timeline]
+    comm = mesh.world if all_ranks else mesh.pp
+    gathered = comm.gather_object((mesh.world.rank, own))
+    if gathered is None or mesh.world.rank:
+        return {}
+    begin = min((work[3] for _, works in gathered for work in works), default=0.0)
+    return {
+        rank: [TimedAction(schedules.Action(*work[:3]), work[3] - begin, work[4] - begin) for work in works]
+        for rank, works in gathered
+    }
 
 
-def write(path: Path, timelines: list[list[TimedAction]], replica: Replica) -> None:
+def write(path: Path, timelines: Timelines, replica: Replica) -> None:
     """Write a file in Chrome's trace format, for chrome://tracing or Perfetto. Each pair of data- and tensor-parallel rank is
     shown as a process, and each pipeline rank as a thread.
     """
     events: list[dict[str, Any]] = []
-    for rank, works in enumerate(timelines):
+    for rank, works in timelines.items():
         (dp, tp), stage = _mesh_coordinates(replica, rank)
         for work in works:
             events.append(
@@ -57,14 +71,17 @@ def write(path: Path, timelines: list[list[TimedAction]], replica: Replica) -> N
     path.write_text(strict_json.dumps({"traceEvents": events, "displayTimeUnit": "ms"}) + "\n", encoding="utf-8")
 
 
-def write_outputs(path: Path, timelines: list[list[TimedAction]], replica: Replica, options: Options) -> list[Path]:
+def write_outputs(path: Path, timelines: Timelines, replica: Replica, options: Options) -> list[Path]:
     """Write the trace file, and with --plot a PNG next to it. Return their paths; no paths if no step was made."""
-    if not any(timelines):
+    if not any(timelines.values()):
         return []
     write(path, timelines, replica)
     if not options.plot:
         return [path]
-    plot(path.with_suffix(".png"), timelines, f"{replica.model.name}, {options.pipeline_schedule}, one step")
+    title = f"{replica.model.name}, {options.pipeline_schedule}, one step"
+    if len(timelines) > MAX_PLOTTED_RANKS:
+        title += f", the first {MAX_PLOTTED_RANKS} of {len(timelines):,} ranks"
+    plot(path.with_suffix(".png"), list(timelines.values())[:MAX_PLOTTED_RANKS], title)
     return [path, path.with_suffix(".png")]
 
 
@@ -77,7 +94,7 @@ def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
     from matplotlib.patches import Patch
 
     figure, axes = pyplot.subplots(figsize=(12, 0.6 + 0.45 * len(timelines)), layout="constrained")
-    draw(axes, timelines, max(work.end for works in timelines for work in works))
+    draw(axes, timelines, max((work.end for works in timelines for work in works), default=0.0))
     kinds = sorted({work.action.kind for works in timelines for work in works})
     figure.legend(
         [Patch(color=COLORS[kind]) for kind in kinds], [NAMES[kind] for kind in kinds], loc="outside right upper", fontsize=8
@@ -106,9 +123,9 @@ def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
     axes.invert_yaxis()
 
 
-def bubbles(options: Options, replica: Replica, timelines: list[list[TimedAction]]) -> tuple[float, float]:
+def bubbles(options: Options, replica: Replica, timelines: Timelines) -> tuple[float, float]:
     """Return the fraction of idle time in rank 0's pipeline: as measured, and in theory for the measured mean times."""
-    pipeline = [works for rank, works in enumerate(timelines) if _mesh_coordinates(replica, rank)[0] == (0, 0)]
+    pipeline = [works for rank, works in timelines.items() if _mesh_coordinates(replica, rank)[0] == (0, 0)]
     mean = {}
     for kind in "FBIW":
         times = [work.end - work.start for works in pipeline for work in works if work.action.kind == kind]

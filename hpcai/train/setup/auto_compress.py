@@ -101,7 +101,7 @@ def predicted(options: Options, plain: Replica, dataset: Dataset, comm: Communic
 
 def computing_s(replica: Replica, options: Options, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:
     """Return the largest `own_computing_s` of all ranks. Collective."""
-    return max(comm.allgather_object(own_computing_s(replica, options, dataset, comm, steps)))
+    return comm.allreduce_object(own_computing_s(replica, options, dataset, comm, steps), max)
 
 
 def own_computing_s(replica: Replica, options: Options, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:

@@ -8,7 +8,6 @@ of them.
 from __future__ import annotations
 
 import os
-from collections import Counter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -43,6 +42,18 @@ class MemoryPool(NamedTuple):
     name: str
     key: str
     free: int
+    is_shared: bool = True
+
+
+class _PoolUse(NamedTuple):
+    """A pool, as the rank saw it that found the least free.
+
+    first: the lowest rank that uses it, and its place among that rank's pools. ranks: how many use it.
+    """
+
+    first: tuple[int, int]
+    ranks: int
+    pool: MemoryPool
 
 
 class MemoryNeed(NamedTuple):
@@ -83,10 +94,11 @@ def _frozen_bytes(options: Options, elements: int, axes: meshes.Sizes, shared: b
 def shortage(options: Options, need: MemoryNeed, comm: Communicator) -> str:
     """Return a message, the same on all ranks, if the ranks that share a pool need more than is free; else "". Collective."""
     xp, rank_bytes = placement.library(options, comm), sum(need.by_use.values())
-    all_pools = [pool for rank_pools in comm.allgather_object(pools() if xp is np else [_device(xp)]) for pool in rank_pools]
-    ranks_in = Counter(pool.key for pool in all_pools)
-    for pool in all_pools:
-        ranks = ranks_in[pool.key]
+    own_pools = pools() if xp is np else [_device(xp)]
+    # A process's own limit matters only if it is too low. Leaving it out keeps the table as short as the list of nodes.
+    own_pools = [pool for pool in own_pools if pool.is_shared or rank_bytes > pool.free]
+    own_uses = {pool.key: _PoolUse((comm.rank, i), 1, pool) for i, pool in enumerate(own_pools)}
+    for _, ranks, pool in sorted(comm.allreduce_object(own_uses, _merge_uses).values()):
         if ranks * rank_bytes > pool.free:
             activations = " and their activations" * (ACTIVATIONS in need.by_use)
             return (
@@ -95,6 +107,15 @@ def shortage(options: Options, need: MemoryNeed, comm: Communicator) -> str:
                 f"{_advice(options, meshes.sizes(options.mesh, comm.size), ranks, need)}"
             )
     return ""
+
+
+def _merge_uses(a: dict[str, _PoolUse], b: dict[str, _PoolUse]) -> dict[str, _PoolUse]:
+    """Return the pools of two sets of ranks, by their keys."""
+    merged = a | b
+    for key in a.keys() & b.keys():
+        tightest = min(a[key].pool, b[key].pool, key=lambda pool: (pool.free, pool.name))
+        merged[key] = _PoolUse(min(a[key].first, b[key].first), a[key].ranks + b[key].ranks, tightest)
+    return merged
 
 
 def whole_model_fits(options: Options, dataset: Dataset) -> bool:
@@ -161,7 +182,8 @@ def pools() -> list[MemoryPool]:
     for group, free in memory.control_groups():
         limits.append(MemoryPool(f"the control group {group} on node {node}", f"{boot} {_group_key(group)}", free))
     if (free := memory.limit()) is not None:
-        limits.append(MemoryPool(f"the limit of process {os.getpid()} on node {node} (ulimit -v)", f"{boot} {os.getpid()}", free))
+        name = f"the limit of process {os.getpid()} on node {node} (ulimit -v)"
+        limits.append(MemoryPool(name, f"{boot} {os.getpid()}", free, is_shared=False))
     return limits
 
 

@@ -11,6 +11,7 @@ import dataclasses
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
@@ -46,7 +47,7 @@ def _bucket_bytes(old: Replica | None, comm: Communicator) -> int | None:
     if len(comm.layout.nodes) == 1:
         return None
     own = old.bucket_bytes if old is not None and len(old.mesh.world.layout.nodes) > 1 else None
-    return next(filter(None, comm.allgather_object(own)), None)
+    return votes.first(comm, own)
 
 
 def options_for_ranks(options: Options, ranks: int) -> Options:
@@ -178,7 +179,7 @@ def broadcast_state(fresh: Replica, root: int = 0) -> None:
         if entry.placement in ("replicated", "global") and entry.array is not None:
             dp.broadcast(entry.array, root)
     fresh.untrained.broadcast(root)
-    counters = dp.allgather_object({entry.name: entry.counter for entry in entries if entry.placement == "counter"})[root]
+    counters = dp.broadcast_object({entry.name: entry.counter for entry in entries if entry.placement == "counter"}, root)
     for entry in entries:
         if entry.put is not None:
             entry.put(counters[entry.name])

@@ -11,6 +11,7 @@ step nothing.
 from __future__ import annotations
 
 import contextlib
+import operator
 import sys
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterator, Mapping
@@ -56,7 +57,7 @@ class UntrainedState:
         if not self.exists:
             return
         self.access.write(self._from_source(self.access.names()))
-        self.changing = self._dp.allgather_object(self.changing)[source]
+        self.changing = set(self._dp.broadcast_object(self.changing, source))
         self._digests = self._present_digests()
         self._resting.clear()
         self._flipped.clear()
@@ -79,9 +80,8 @@ class UntrainedState:
 
     def _find_changing(self) -> None:
         self._check_resting()
-        reports = self._dp.allgather_object((self._written, self._altered()))
-        found = set[str]().union(*(written for written, _ in reports))
-        ranks_by_name = Counter(name for _, altered in reports for name in altered)
+        found = set(self._dp.allreduce_object(self._written, operator.or_))
+        ranks_by_name = self._dp.allreduce_object(Counter(self._altered()), operator.add)
         found.update(name for name, ranks in ranks_by_name.items() if not self._may_be_damage(name, ranks))
         if self._options.private and self._dp.rank == 0 and (new := sorted(found - self.changing)):
             _warn(f"the model writes {name_list(new)}; no noise protects such values, so with --private checkpoints lack them")

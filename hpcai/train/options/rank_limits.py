@@ -1,0 +1,102 @@
+"""The options whose cost on a rank grows with the number of ranks, and the most ranks with which a run may start with them.
+
+The limits are estimates from counts (docs/notes/scale.md); no run of that size has measured them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from hpcai.errors import UsageError
+from hpcai.reduce import integer_sum
+from hpcai.strategies import named as strategies
+from hpcai.train.options.options import Options
+
+
+class RankLimit(NamedTuple):
+    """A row of the table.
+
+    option: as on the command line. applies: whether a run has it. max_ranks: of data-parallel ranks.
+    reason, advice: for the refusal.
+    """
+
+    option: str
+    applies: Callable[[Options], bool]
+    max_ranks: int
+    reason: str
+    advice: str
+
+
+def _codecs(options: Options) -> list[str]:
+    return [options.compress, *(codec for _, codec in options.compress_layers)]
+
+
+LIMITS = (
+    RankLimit(
+        "--strategy gossip:complete with --compress",
+        lambda options: options.strategy == "gossip:complete" and options.compress != "none",
+        max_ranks=256,
+        reason="every rank keeps a copy of every rank's parameters",
+        advice="take gossip:ring, or leave --compress out",
+    ),
+    RankLimit(
+        "--strategy gossip:async",
+        lambda options: options.strategy == "gossip:async",
+        max_ranks=1024,
+        reason="every rank assigns the batches of all ranks",
+        advice="take gossip:exp",
+    ),
+    RankLimit(
+        "--strategy ps",
+        strategies.has_servers,
+        max_ranks=1024,
+        reason="a server answers every worker in each step",
+        advice="take --strategy sync or local:8",
+    ),
+    RankLimit(
+        "--balance auto",
+        lambda options: options.balance == "auto",
+        max_ranks=1024,
+        reason="every rank computes the shares of all ranks",
+        advice="leave it out",
+    ),
+    RankLimit(
+        "--robust",
+        lambda options: options.robust is not None,
+        max_ranks=4096,
+        reason="every rank takes medians over all ranks",
+        advice="leave it out",
+    ),
+    RankLimit(
+        "--guard",
+        lambda options: options.guard,
+        max_ranks=4096,
+        reason="in a checked step every rank checks a payload of every rank",
+        advice="leave it out",
+    ),
+    RankLimit(
+        "--elastic",
+        lambda options: options.elastic != "never",
+        max_ranks=4096,
+        reason="in a recovery every rank hears from every rank",
+        advice="leave it out, and restart with --resume auto",
+    ),
+    RankLimit(
+        "--compress int8sum",
+        lambda options: "int8sum" in _codecs(options),
+        max_ranks=integer_sum.MAX_RANKS,
+        reason="the sum of all ranks' levels must fit into 16 bits",
+        advice="take int8",
+    ),
+)
+
+
+def check(options: Options, dp: int) -> None:
+    """Raise UsageError if a run on `dp` data-parallel ranks passes a limit."""
+    for limit in LIMITS:
+        if dp > limit.max_ranks and limit.applies(options):
+            raise UsageError(
+                f"{limit.option} expected at most {limit.max_ranks:,} data-parallel ranks, got {dp:,}: {limit.reason}; "
+                f"{limit.advice}"
+            )
