@@ -89,8 +89,8 @@ def _layers_if_memory_suffices(options: Options, dataset: Dataset, comm: Communi
     need = memory_check.predict(options, dataset, comm)
     problem = memory_check.shortage(options, need, comm)
     if not problem:  # listing the layers allocates one layer's parameters, so it waits until they are known to fit
-        layers = comm.on_root(lambda: _layers(parts.build_model(options, dataset), dataset))
-        activation_bytes = _activation_bytes(options, dataset, layers, comm.size)
+        layers = comm.on_root(lambda: layer_summaries(parts.build_model(options, dataset), dataset))
+        activation_bytes = estimate_activation_bytes(options, dataset, layers, comm.size)
         need = need._replace(by_use=need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
         problem = memory_check.shortage(options, need, comm)
         if not problem:
@@ -99,7 +99,7 @@ def _layers_if_memory_suffices(options: Options, dataset: Dataset, comm: Communi
     raise UsageError(problem)
 
 
-def _activation_bytes(options: Options, dataset: Dataset, layers: list[LayerSummary], ranks: int) -> int:
+def estimate_activation_bytes(options: Options, dataset: Dataset, layers: list[LayerSummary], ranks: int) -> int:
     """Return an estimate of the activations that a rank holds at once. It errs on the low side, since it can refuse a run."""
     axes = sizes(options.mesh, ranks)
     samples = -(-min(options.batch, dataset.train_samples) // (axes.dp * options.micro_batches))
@@ -141,7 +141,7 @@ def _describe(
         comm.on_root(lambda: resume.require_free(options))
         replica.strategy.restored(replica.state)
     done, total = 0 if progress is None else progress.step, parts.total_steps(options, dataset)
-    by_use = comm.allreduce_object(_persistent_bytes(replica), _larger_by_use)
+    by_use = comm.allreduce_object(persistent_bytes(replica), _larger_by_use)
     by_use[memory_check.ACTIVATIONS] = activation_bytes
     comm.on_root(lambda: _print_plan(options, dataset, replica, layers, by_use, done, total))
     times = [_step_seconds(replica, *inputs) for inputs in islice(_steps(options, dataset, replica), TIMED_STEPS)]
@@ -154,7 +154,7 @@ def _larger_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
     return {use: max(a[use], b[use]) for use in a}
 
 
-def _persistent_bytes(replica: Replica) -> dict[str, int]:
+def persistent_bytes(replica: Replica) -> dict[str, int]:
     """Return the bytes that this rank keeps from step to step, by their use."""
     arrays = [(entry, entry.array.nbytes) for entry in replica.persistent() if entry.array is not None]
     frozen = {x.ctypes.data: x.nbytes for layer in (replica.base.params if replica.base else ()) for x in layer.values()}
@@ -225,7 +225,7 @@ class LayerSummary(NamedTuple):
     parameters: int
 
 
-def _layers(model: Model, dataset: Dataset) -> list[LayerSummary]:
+def layer_summaries(model: Model, dataset: Dataset) -> list[LayerSummary]:
     """Return the model's layers, from a forward pass on one sample of zeros. Only one layer's parameters are in memory at a time,
     since the whole model may not fit into a rank's memory.
     """

@@ -261,9 +261,9 @@ def test_describing_a_model_takes_the_memory_of_one_layer(tmp_path):
     chosen = options(tmp_path, "--hidden", "1000,1000,1000,1000")
     dataset = data.load_local(chosen)
     model = parts.build_model(chosen, dataset)
-    dry_run._layers(model, dataset)
+    dry_run.layer_summaries(model, dataset)
     tracemalloc.start()
-    dry_run._layers(model, dataset)
+    dry_run.layer_summaries(model, dataset)
     most = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert most < 4 * model.layout.size * 0.8
