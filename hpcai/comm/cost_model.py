@@ -9,6 +9,7 @@ to a cache; they hold for any number of nodes. The library's own MPI_Allreduce i
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -68,7 +69,12 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
     layout, call = shape.layout(), _sum_of(nbytes)
     work = counter.work_of(table.build(layout, 0, call, algorithm, WHOLE_CHUNKS))
     rails = table.rails(layout, call, algorithm)  # they share the node's link
-    return [work.rounds, rails * work.sent_bytes, work.folded_bytes, work.node_calls, work.node_bytes, 0, 0]
+    return terms_of(work, rails * work.sent_bytes)
+
+
+def terms_of(work: counter.Work, link_bytes: float) -> list[float]:
+    """Return the factors of `Constants` for a rank's work, during which its node sends `link_bytes`."""
+    return [work.rounds, link_bytes, work.folded_bytes, work.node_calls, work.node_bytes, 0, 0]
 
 
 def predict(algorithm: str, nbytes: int, shape: WorldShape, constants: Constants) -> float:
@@ -179,6 +185,24 @@ def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
         if name.split(" on ", 1)[-1] == machine:
             return tuned[name]._replace(library_call_s=0.0, library_byte_s=0.0), "tuned for another shape"
     return Constants(), "untuned"
+
+
+def load_nearest() -> tuple[str, Constants] | None:
+    """Return a key and the constants that hold for any shape, without a running job; None if nothing is tuned.
+
+    Entries of this machine come first, then those with more nodes. A login node may have another processor than the job.
+    """
+    here = f" on {tuning_cache.machine()};"
+
+    def preference(name: str) -> tuple[bool, int]:
+        nodes = re.search("([0-9]+) nodes on ", name)
+        return here in name, int(nodes[1]) if nodes else 0
+
+    tuned = _read()
+    if not tuned:
+        return None
+    name = max(sorted(tuned), key=preference)
+    return name, tuned[name]._replace(library_call_s=0.0, library_byte_s=0.0)
 
 
 def save(constants: Constants, library: str, shape: WorldShape) -> Path:

@@ -5,11 +5,12 @@ So layouts of a thousand nodes can be examined on one core.
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from hpcai.comm.algorithms.schedule import Await, Copy, Fold, OnNode, Receive, Schedule, Send
+from hpcai.comm.algorithms.schedule import Await, Check, Copy, Fold, OnNode, Receive, Schedule, Send
 from hpcai.comm.layout import NodeLayout
 
 
@@ -18,7 +19,8 @@ class Work(NamedTuple):
 
     rounds: its longest chain of messages, if all other ranks do as it does.
     sent_bytes, folded_bytes: the latter includes copies.
-    node_calls, node_bytes: its collectives on the node, and the bytes of their arrays.
+    node_calls, node_bytes: its collectives on the node, and the bytes that they pass (see `bytes_on_node`).
+    opening_bytes: the part of `sent_bytes` that belongs to the opening, which only a node's first rank sends.
     """
 
     rounds: int
@@ -26,19 +28,27 @@ class Work(NamedTuple):
     folded_bytes: int
     node_calls: int
     node_bytes: int
+    opening_bytes: int
 
 
 def work_of(schedule: Schedule) -> Work:
     """Count a rank's work."""
     steps = schedule.steps
     on_node = [step for step in steps if isinstance(step, OnNode)]
+    opening = itertools.takewhile(lambda step: not isinstance(step, Check), steps)
     return Work(
         rounds=_own_rounds(schedule),
         sent_bytes=sum(step.span.nbytes for step in steps if isinstance(step, Send)),
         folded_bytes=sum(step.out.nbytes for step in steps if isinstance(step, Fold | Copy)),
         node_calls=len(on_node),
-        node_bytes=sum(step.span.nbytes for step in on_node),
+        node_bytes=sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node),
+        opening_bytes=sum(step.span.nbytes for step in opening if isinstance(step, Send)),
     )
+
+
+def bytes_on_node(kind: str, nbytes: int) -> int:
+    """Return the bytes that a collective on a node passes. An all-reduce is a reduce-scatter and an all-gather."""
+    return 2 * nbytes if kind == "allreduce" else nbytes
 
 
 def _own_rounds(schedule: Schedule) -> int:

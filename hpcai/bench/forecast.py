@@ -1,0 +1,221 @@
+"""`python -m hpcai.bench --forecast`: the time and the memory of a training step on nodes that are not there.
+
+forecast_step.py      rehearses the trainer's step on forecast_rank.py, a communicator that only records
+forecast_cost.py      counts the recorded calls in their schedules, and adds up the step
+forecast_machine.py   measures or reads the link
+forecast_memory.py    the memory of a node
+forecast_report.py    text and JSON
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from hpcai.bench import forecast_cost, forecast_machine, forecast_report
+from hpcai.bench.forecast_machine import GivenLink, TargetMachine
+from hpcai.bench.forecast_memory import NodeMemory
+from hpcai.bench.forecast_report import ForecastRow, StepForecast
+from hpcai.bench.forecast_step import RankSpeed, StepRehearsal, require_modeled
+from hpcai.comm import threads
+from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.command import asks_help, run_main
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.launch import host
+from hpcai.comm.launch.launcher import launch
+from hpcai.core import files
+from hpcai.core.arguments import Parser, argument, local_path, number, require_file, whole, whole_number
+from hpcai.core.text import counted, one_line
+from hpcai.data.dataset import Dataset
+from hpcai.errors import HpcaiError, UsageError
+from hpcai.ops import blas
+from hpcai.train.builders import class_weights, parts
+from hpcai.train.options import parser as training_parser
+from hpcai.train.options.options import Options
+from hpcai.train.setup import data
+
+PROGRAM = "hpcai.bench"
+MAX_NODES = 16_384
+MAX_RANKS = 1 << 20
+
+DESCRIPTION = """Forecast a training step on many nodes: its time, the share of communication, and the memory of a node.
+
+  python -m hpcai.bench --forecast --nodes 16,64,256 --ranks-per-node 128 --batch-per-rank 4 --link-gbit 200 -- --model mlp
+
+The options after -- are those of hpcai.train. No launcher is needed. Under one, its ranks measure the link and the node."""
+
+
+def main(arguments: list[str]) -> int:
+    """Run the forecast with the arguments of `python -m hpcai.bench`, and return the exit code."""
+    if launch().size > 1 or asks_help(arguments):
+        return run_main(PROGRAM, arguments, _run, lambda words: _parser().print_help())
+    try:
+        _run(threads.alone(), arguments)  # MPI may be unable to start on a login node
+    except (HpcaiError, OSError, MemoryError) as error:
+        print(f"{PROGRAM}: error: {one_line(error)}", file=sys.stderr)
+        return getattr(error, "exit_code", 1)
+    return 0
+
+
+def _run(comm: Communicator, arguments: Sequence[str]) -> None:
+    request = comm.on_root(lambda: parse(arguments))
+    forecast = make_forecast(request, comm)
+    comm.on_root(lambda: _show(forecast, request.json))
+
+
+def _show(forecast: StepForecast, json_file: Path | None) -> None:
+    print(forecast_report.as_text(forecast), flush=True)
+    if json_file is not None:
+        json_file.parent.mkdir(parents=True, exist_ok=True)
+        with files.replacing(json_file) as temporary:
+            temporary.write_text(json.dumps(forecast_report.as_json(forecast), indent=1) + "\n")
+
+
+@dataclasses.dataclass(frozen=True)
+class ForecastRequest:
+    """The command line. jobs: the training options for each shape."""
+
+    jobs: dict[WorldShape, Options]
+    ranks_per_node: int
+    speed: RankSpeed
+    link: GivenLink
+    json: Path | None
+
+
+def parse(arguments: Sequence[str]) -> ForecastRequest:
+    """Read and check the command line. Raises: UsageError."""
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    given = _parser().parse_args(arguments[:end])
+    shapes = [WorldShape(nodes, given.ranks_per_node, nodes * given.ranks_per_node) for nodes in given.nodes]
+    if (ranks := max(shape.ranks for shape in shapes)) > MAX_RANKS:
+        raise UsageError(f"expected at most {MAX_RANKS:,} ranks, got {ranks:,}; give fewer --nodes")
+    if given.json is not None:
+        require_file(given.json)
+    return ForecastRequest(
+        jobs={shape: _training_options(arguments[end + 1 :], shape.ranks, given.batch_per_rank) for shape in shapes},
+        ranks_per_node=given.ranks_per_node,
+        speed=RankSpeed(given.cores_per_rank, _scaled(given.compute_ms, 1e-3), _scaled(given.coding_ms, 1e-3)),
+        link=GivenLink(_scaled(given.link_gbit, 1e9 / 8), _scaled(given.latency_us, 1e-6), given.link_file),
+        json=given.json,
+    )
+
+
+def _scaled(value: float | None, unit: float) -> float | None:
+    return None if value is None else value * unit
+
+
+def _training_options(arguments: Sequence[str], ranks: int, batch_per_rank: int | None) -> Options:
+    """Return the options of a fresh run on so many ranks. Raises: UsageError."""
+    if batch_per_rank is not None:
+        if any(word.partition("=")[0] == "--batch" for word in arguments):
+            raise UsageError("expected --batch-per-rank or --batch, got both; leave one out")
+        arguments = [*arguments, "--batch", str(batch_per_rank * ranks)]
+    options = dataclasses.replace(training_parser.parse(arguments), resume="never", plot=False)
+    require_modeled(options, ranks)
+    return options
+
+
+def _node_counts(text: str) -> list[int]:
+    """whole numbers from 1 to 16,384, as in 16,64,256"""
+    return sorted({whole(1, MAX_NODES)(word) for word in text.split(",")})
+
+
+def _path(text: str) -> Path:
+    return Path(local_path(text))
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = Parser(f"{PROGRAM} --forecast", DESCRIPTION)
+    positive = argument(number(least=1e-6, most=1e9))
+    from_zero = argument(number(least=0, most=1e9))
+    add = parser.add_argument
+    add("--forecast", action="store_true", help=argparse.SUPPRESS)
+    add("--nodes", type=argument(_node_counts), required=True, metavar="N,N,...", help="nodes of the job; several give a table")
+    add("--ranks-per-node", type=whole_number(1, 4096), default=1, metavar="N", help="ranks on each node (default: 1)")
+    add("--cores-per-rank", type=whole_number(1, 4096), default=1, metavar="N", help="cores of each rank (default: 1)")
+    add("--batch-per-rank", type=whole_number(1, 1 << 24), metavar="N", help="let --batch grow with the ranks (weak scaling)")
+    add("--link-gbit", type=positive, metavar="X", help="Gbit/s that a node sends while it receives as much")
+    add("--latency-us", type=from_zero, metavar="X", help="microseconds of a short message between two nodes")
+    add("--link-file", type=_path, metavar="FILE", help="take both from the --json of hpcai.bench on several nodes")
+    add("--compute-ms", type=positive, metavar="X", help="a rank's forward, backward and update in a step (default: measured)")
+    add("--coding-ms", type=from_zero, metavar="X", help="a rank's encoding and decoding in a step (default: measured)")
+    add("--json", type=_path, metavar="FILE", help="also write the forecast to this file")
+    return parser
+
+
+def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
+    """Return the forecast for each job of the request. Collective. Raises: UsageError, DataError."""
+    comm.on_all(lambda: _use_cores(request.speed))
+    machine = forecast_machine.find(comm, request.ranks_per_node, request.link)
+    rows = []
+    loaded: tuple[Options, Dataset] | None = None
+    for shape, given in request.jobs.items():
+        if loaded is None or given.weights:  # the defaults of fine-tuning depend on the ranks
+            loaded = data.load_checked(given, comm, shape.ranks)
+            dataset = class_weights.resolve(*loaded, comm)
+        options = loaded[0] if given.weights else dataclasses.replace(loaded[0], batch=given.batch)
+        rows.append(_row(options, dataset, shape, request.speed, machine, comm))
+    model = parts.build_model(options, dataset)
+    return StepForecast(
+        model=model.name,
+        parameters=sum(slot.stop - slot.start for slot in model.layout.slots),
+        ranks_per_node=request.ranks_per_node,
+        speed=request.speed,
+        timed_on="one rank alone" if comm.size == 1 else f"{comm.layout} at once",
+        train_samples=dataset.train_samples,
+        machine=machine,
+        rows=rows,
+    )
+
+
+def _use_cores(speed: RankSpeed) -> None:
+    """Compute on as many cores as a rank of the job has. Raises: UsageError if there are fewer, and the time is measured."""
+    available = host.cores_per_rank()
+    if speed.cores > available and speed.computing_s is None:
+        raise UsageError(
+            f"--cores-per-rank {speed.cores}: expected as many cores here to time the computing, got "
+            f"{counted(available, 'core')}; run the forecast on a larger node, or give --compute-ms"
+        )
+    blas.limit_threads(min(speed.cores, available))
+
+
+def _row(
+    options: Options, dataset: Dataset, shape: WorldShape, speed: RankSpeed, machine: TargetMachine, comm: Communicator
+) -> ForecastRow:
+    """Forecast one job. Collective."""
+    memory = NodeMemory(options, dataset, shape)
+    memory.require_room(comm)
+    activation_bytes = comm.on_root(memory.activation_bytes)
+    if speed.computing_s is None:
+        memory.require_room(comm, activation_bytes)
+
+    rehearsal = StepRehearsal(options, dataset, shape, machine.chosen_by, speed)
+    trace = rehearsal.trace(comm)
+    calls = trace.all_calls
+    counts = {call: forecast_cost.count(call, machine.chosen_by) for call in set(calls)}
+    time = forecast_cost.step_time(trace, lambda call: forecast_cost.call_time(counts[call], machine.constants), speed.cores > 1)
+
+    scratch_bytes = max((count.scratch_bytes for count in counts.values()), default=0)
+    by_use = memory.by_use(rehearsal.replica, activation_bytes, scratch_bytes)
+    return ForecastRow(
+        nodes=shape.nodes,
+        ranks=shape.ranks,
+        batch=options.batch,
+        samples=rehearsal.samples,
+        step_s=time.step_s,
+        computing_s=trace.computing_s,
+        coding_s=trace.all_coding_s,
+        communication_s=time.communication_s,
+        communication_share=time.exposed_s / time.step_s,
+        calls=len(calls),
+        link_bytes=round(sum(counts[call].link_bytes for call in calls)),
+        buckets=len(rehearsal.replica.buckets),
+        overlap=rehearsal.overlaps,
+        algorithms=sorted({forecast_cost.algorithm_of(call, machine.chosen_by) for call in counts}),
+        memory_bytes=max(sum(by_use.values()), memory.start_bytes()),
+        memory_by_use=by_use,
+    )

@@ -1,0 +1,120 @@
+"""The time of a rehearsed step: its collectives are counted in their schedules, and priced by the cost model."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.bench.forecast_rank import RecordedCall
+from hpcai.bench.forecast_step import StepTrace
+from hpcai.comm import cost_model
+from hpcai.comm.algorithms import counter, table
+from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.cost_model import Constants
+from hpcai.comm.layout import NodeLayout
+from hpcai.errors import UsageError
+from hpcai.train.buckets import CORE_BYTE_S, HANDOVER_S
+
+
+class CallCount(NamedTuple):
+    """What a collective does: rank 0's work, the bytes that leave its node, and the memory that its executor keeps."""
+
+    work: counter.Work
+    link_bytes: float
+    scratch_bytes: int
+
+
+class CallTime(NamedTuple):
+    """The seconds of a collective, and those of them in which it needs a core."""
+
+    seconds: float
+    busy_s: float
+
+
+class StepTime(NamedTuple):
+    """The seconds of a step.
+
+    communication_s: of all collectives, also those beside backward.
+    exposed_s: by how much they lengthen the step.
+    """
+
+    step_s: float
+    communication_s: float
+    exposed_s: float
+
+
+def algorithm_of(recorded: RecordedCall, chosen_by: Constants) -> str:
+    """Return the algorithm that runs a call; "node" for shared memory. Raises: UsageError if it has no schedule."""
+    name = recorded.algorithm
+    if name == "auto" and recorded.call.kind == "allreduce":
+        name = os.environ.get("HPCAI_ALGORITHM") or "auto"
+    if name in ("auto", "node") and recorded.shape.nodes == 1:
+        return "node"
+    if name == "auto":
+        return cost_model.choose_for(recorded.call, recorded.shape, chosen_by)
+    if name == "mpi" or name not in table.ALGORITHMS:
+        raise UsageError(f"expected an algorithm with a schedule between nodes, got {name}; unset HPCAI_ALGORITHM")
+    return name
+
+
+def count(recorded: RecordedCall, chosen_by: Constants) -> CallCount:
+    """Count a call. chosen_by: the constants by which "auto" chooses."""
+    alone = _count(recorded.call, recorded.shape, algorithm_of(recorded, chosen_by))
+    return alone._replace(link_bytes=recorded.sharers * alone.link_bytes)
+
+
+@lru_cache(maxsize=1024)
+def _count(call: Call, shape: WorldShape, algorithm: str) -> CallCount:
+    if algorithm == "node":
+        node_bytes = counter.bytes_on_node(call.kind, call.array.nbytes)
+        work = counter.Work(rounds=0, sent_bytes=0, folded_bytes=0, node_calls=1, node_bytes=node_bytes, opening_bytes=0)
+        return CallCount(work, link_bytes=0, scratch_bytes=0)
+    layout = _layout(shape)
+    schedule = table.build(layout, 0, call, algorithm, cost_model.WHOLE_CHUNKS)
+    work = counter.work_of(schedule)
+    senders = shape.per_node if call.kind == "alltoall" else table.rails(layout, call, algorithm)
+    link_bytes = work.opening_bytes + senders * (work.sent_bytes - work.opening_bytes)
+    return CallCount(work, link_bytes if shape.nodes > 1 else 0, schedule.scratch_bytes)
+
+
+@lru_cache(maxsize=4)
+def _layout(shape: WorldShape) -> NodeLayout:
+    return shape.layout()
+
+
+def call_time(counted: CallCount, constants: Constants) -> CallTime:
+    """Return the time of a counted call on a machine with these constants."""
+    work = counted.work
+    seconds = float(np.dot(cost_model.terms_of(work, counted.link_bytes), constants))
+    network_s = work.rounds * constants.message_s + counted.link_bytes * constants.network_byte_s
+    return CallTime(seconds, seconds - network_s + min(network_s, work.sent_bytes * CORE_BYTE_S))
+
+
+def step_time(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> StepTime:
+    """Return the time of a step. spare_core: whether the thread that reduces early buckets has a core of its own."""
+    step_s = _step_s(trace, time_of, spare_core)
+    silent_s = _step_s(trace, lambda call: CallTime(0.0, 0.0), spare_core)
+    return StepTime(step_s, _sum(map(time_of, trace.all_calls)).seconds, step_s - silent_s)
+
+
+def _step_s(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> float:
+    thread_end_s = 0.0
+    delay_s = 0.0  # of backward, while the thread has its core
+    for bucket in trace.early:
+        calls = _sum(map(time_of, bucket.calls))
+        own_s = HANDOVER_S + bucket.coding_s
+        thread_end_s = max(thread_end_s, bucket.ready_s + delay_s) + own_s + calls.seconds
+        if not spare_core:
+            delay_s += own_s + calls.busy_s
+    waited_s = max(delay_s, thread_end_s - trace.backward_end_s)
+    return trace.computing_s + waited_s + trace.coding_s + _sum(map(time_of, trace.calls)).seconds
+
+
+def _sum(times: Iterable[CallTime]) -> CallTime:
+    listed = list(times)
+    return CallTime(sum(time.seconds for time in listed), sum(time.busy_s for time in listed))

@@ -1,0 +1,150 @@
+"""The constants of the machine that a forecast is for: measured, read from a file or given, and where each came from."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.bench import forecast_cost
+from hpcai.bench.forecast_rank import RecordedCall
+from hpcai.comm import cost_model, tuning_cache
+from hpcai.comm.algorithms import counter, lossless_choice
+from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.cost_model import Constants
+from hpcai.core import arguments
+from hpcai.core.text import counted
+from hpcai.errors import UsageError
+from hpcai.reduce.advice import measure_seconds
+
+SHORT_CALLS = 100
+"""So many short calls are timed together."""
+
+LONG_SIZES = (1 << 20, 1 << 22, 1 << 24, 1 << 26)
+LONG_ENOUGH_S = 0.04
+"""A node sends these many bytes in turn, until a call takes so many seconds."""
+
+NODE_BYTES = 16 << 20
+"""The array that is summed on a node."""
+
+ASSUMED = "assumed"
+
+
+class GivenLink(NamedTuple):
+    """What the command line says about the link. file: the JSON of a benchmark."""
+
+    bytes_per_s: float | None = None
+    latency_s: float | None = None
+    file: Path | None = None
+
+
+class TargetMachine(NamedTuple):
+    """The machine of a forecast.
+
+    constants: by which calls are priced.
+    chosen_by: the constants by which a run there chooses algorithms, buckets and overlap. It knows only the tuning file.
+    bandwidth_source, latency_source, node_source: where `constants` come from, in words.
+    """
+
+    constants: Constants
+    chosen_by: Constants
+    is_tuned: bool = False
+    bandwidth_source: str = ASSUMED
+    latency_source: str = ASSUMED
+    node_source: str = ASSUMED
+
+    def with_link(self, bytes_per_s: float | None, latency_s: float | None, source: str) -> TargetMachine:
+        """Return the machine with the values that are not None."""
+        machine = self
+        if bytes_per_s is not None:
+            machine = machine._replace(constants=machine.constants._replace(network_byte_s=1 / bytes_per_s))
+            machine = machine._replace(bandwidth_source=source)
+        if latency_s is not None:
+            machine = machine._replace(constants=machine.constants._replace(message_s=latency_s), latency_source=source)
+        return machine
+
+
+def find(comm: Communicator, ranks_per_node: int, given: GivenLink) -> TargetMachine:
+    """Return the machine. Given values count first, then the file, a measurement, the tuning file. Collective.
+
+    Raises: UsageError if the file has no link.
+    """
+    machine = comm.on_root(_tuned)
+    if comm.layout.largest == ranks_per_node > 1:
+        machine = _with_measured_node(machine, comm)
+    if given.file is not None:
+        file = given.file
+        machine = machine.with_link(*comm.on_root(lambda: _read_link(file)), f"read from {file}")
+    elif len(comm.layout.nodes) > 1 and None in (given.bytes_per_s, given.latency_s):
+        with lossless_choice.switched_off():
+            machine = machine.with_link(*_measure_link(comm, machine), f"measured on {comm.layout}")
+    return machine.with_link(given.bytes_per_s, given.latency_s, "given")
+
+
+def _tuned() -> TargetMachine:
+    entry = cost_model.load_nearest()
+    if entry is None:
+        return TargetMachine(Constants(), Constants())
+    key, tuned = entry
+    if not tuned.network_byte_s > 0:  # the fit found no cost of bytes, as between simulated nodes
+        return TargetMachine(Constants(), tuned, is_tuned=True)
+    source = f"read from {tuning_cache.cache_file(cost_model.FILE)} ({key.partition(' on ')[0]})"
+    is_node_tuned = tuned.node_byte_s != Constants().node_byte_s
+    return TargetMachine(tuned, tuned, True, source, source, source if is_node_tuned else ASSUMED)
+
+
+def _read_link(path: Path) -> tuple[float, float]:
+    """Return the bytes per second and the latency in the JSON of a benchmark."""
+    try:
+        link = json.loads(path.read_text())["link"]
+        return arguments.number(above=0)(link["bytes_per_s"]), arguments.number(least=0)(link["latency_s"])
+    except OSError as error:
+        found = f"which cannot be read ({error.strerror})"
+    except (ValueError, KeyError, TypeError, RecursionError):
+        found = "which has no link"
+    raise UsageError(f"--link-file: expected the --json of hpcai.bench on two nodes or more, got {path}, {found}")
+
+
+def _with_measured_node(machine: TargetMachine, comm: Communicator) -> TargetMachine:
+    """Return the machine with the speed of collectives on these nodes. Collective."""
+    node = comm.split_by_node()
+    x = node.symmetric_empty(NODE_BYTES // 4, np.float32)
+    x[:] = 0
+    constants = machine.constants._replace(
+        node_call_s=_seconds(comm, lambda: node.allreduce(x[:2]), SHORT_CALLS),
+        node_byte_s=_seconds(comm, lambda: node.allreduce(x), 1) / counter.bytes_on_node("allreduce", NODE_BYTES),
+    )
+    return machine._replace(constants=constants, node_source=f"measured with {counted(comm.layout.largest, 'rank')} a node")
+
+
+def _measure_link(comm: Communicator, machine: TargetMachine) -> tuple[float, float]:
+    """Return the bytes per second and the latency that explain the times of all-reduces along all rails at once. Collective."""
+    levels = comm.levels()
+    rail = comm if levels is None else levels.rail
+    rails = comm.layout.smallest
+    nodes = len(comm.layout.nodes)
+
+    def timed(length: int, calls: int) -> tuple[float, forecast_cost.CallCount]:
+        x = np.zeros(length, np.float32)
+        recorded = RecordedCall(Call("allreduce", length, x.itemsize), WorldShape(nodes, 1, nodes), sharers=rails)
+        return _seconds(comm, lambda: rail.allreduce(x), calls), forecast_cost.count(recorded, machine.chosen_by)
+
+    short_s, short = timed(2, SHORT_CALLS)
+    latency_s = short_s / short.work.rounds
+    for nbytes in LONG_SIZES:
+        long_s, long = timed(nbytes // 4 // rails, 2)
+        if long_s > LONG_ENOUGH_S:
+            break
+    without_bytes = machine.constants._replace(message_s=latency_s, network_byte_s=0.0)
+    others_s = forecast_cost.call_time(long, without_bytes).seconds
+    return long.link_bytes / max(long_s - others_s, long_s / 2), latency_s
+
+
+def _seconds(comm: Communicator, call: Callable[[], object], calls: int) -> float:
+    """Return the seconds of one of so many calls in a row, on the slowest rank. Collective."""
+    return measure_seconds(comm, lambda: [call() for _ in range(calls)]) / calls

@@ -1,0 +1,73 @@
+"""The memory that a node needs in a forecast job, and the check that one of its ranks fits into this machine."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import cast
+
+from hpcai.bench.forecast_rank import CallLog, RecordingRank
+from hpcai.comm.algorithms.schedule import ceil_div
+from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.cost_model import Constants
+from hpcai.core.text import counted, in_bytes
+from hpcai.data.dataset import Dataset
+from hpcai.errors import UsageError
+from hpcai.train.builders import parts
+from hpcai.train.builders.device import ARRAYS
+from hpcai.train.options.options import Options
+from hpcai.train.rehearsal import dry_run
+from hpcai.train.replica import Replica
+from hpcai.train.setup import memory_check
+from hpcai.train.setup.data import SHARED_BYTES
+
+PROCESS_BYTES = 90 << 20
+"""The private memory of a rank that trains a tiny model: Python, numpy and MPI."""
+
+
+class NodeMemory:
+    """Predicts the memory of a node, by the trainer's own estimates."""
+
+    def __init__(self, options: Options, dataset: Dataset, shape: WorldShape):
+        self._options = options
+        self._dataset = dataset
+        self._shape = shape
+        rank = RecordingRank(shape, Constants(), CallLog())
+        self._need = memory_check.predict(options, dataset, cast(Communicator, rank))
+
+    def activation_bytes(self) -> int:
+        """Return an estimate of a rank's activations."""
+        layers = dry_run.layer_summaries(parts.build_model(self._options, self._dataset), self._dataset)
+        of_rank = dataclasses.replace(self._options, batch=ceil_div(self._options.batch, self._shape.ranks), mesh="")
+        return dry_run.estimate_activation_bytes(of_rank, self._dataset, layers, ranks=1)
+
+    def require_room(self, comm: Communicator, activation_bytes: int = 0) -> None:
+        """Raise UsageError if the ranks of `comm` cannot each hold a rank of the job. Collective."""
+        need = self._need._replace(by_use=self._need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
+        if memory_check.shortage(self._options, need, comm):
+            rank_bytes = sum(need.by_use.values())
+            raise UsageError(
+                f"expected free memory to rehearse a rank, got less than its {in_bytes(rank_bytes)}; a node of "
+                f"{counted(self._shape.per_node, 'rank')} would need at least {in_bytes(self._shape.per_node * rank_bytes)}. "
+                "Run the forecast on a larger node, or take a smaller model or batch"
+            )
+
+    def by_use(self, replica: Replica, activation_bytes: int, scratch_bytes: int) -> dict[str, int]:
+        """Return the bytes of a node by their use, while it trains."""
+        kept = dry_run.persistent_bytes(replica)
+        of_rank = kept | {
+            "buffers": kept["buffers"] + self._need.by_use["buffers"],  # of units, and the f32 copies of 16-bit arrays
+            "activations": activation_bytes,
+            "collectives": scratch_bytes,
+            "Python and MPI": PROCESS_BYTES,
+        }
+        ranks = self._shape.per_node
+        of_node = {use: ranks * nbytes for use, nbytes in of_rank.items()}
+        arrays = [array for name in ARRAYS if (array := getattr(self._dataset, name)) is not None]
+        of_node["data"] = sum(array.nbytes * (1 if array.nbytes >= SHARED_BYTES else ranks) for array in arrays)
+        return {use: nbytes for use, nbytes in of_node.items() if nbytes}
+
+    def start_bytes(self) -> int:
+        """Return the bytes of a node while its ranks draw the initial parameters, which --zero does not shard."""
+        of_rank = sum(nbytes for use, nbytes in self._need.by_use.items() if use != "compression")  # untouched pages
+        return self._shape.per_node * (of_rank + PROCESS_BYTES)

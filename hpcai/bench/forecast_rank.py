@@ -1,0 +1,158 @@
+"""Rank 0 of a job that does not exist: a communicator that sends nothing and records what it was asked to send."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from time import perf_counter
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+
+from hpcai.comm import cost_model, threads
+from hpcai.comm.algorithms import schedule
+from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.algorithms.table import WorldShape
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.cost_model import Constants
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.levels import Levels, has_two_levels
+from hpcai.core.xp import Array, accumulation_dtype
+from hpcai.reduce.counting import SilentRank
+
+T = TypeVar("T")
+
+
+class RecordedCall(NamedTuple):
+    """A collective of a step.
+
+    shape: of its communicator: all ranks, a node or a rail.
+    algorithm: the one that the caller named, or "auto".
+    sharers: how many such calls share a node's link, as those along the rails of a codec do.
+    """
+
+    call: Call
+    shape: WorldShape
+    algorithm: str = "auto"
+    sharers: float = 1.0
+
+
+@dataclass
+class CallLog:
+    """The calls of a rank on all its communicators.
+
+    spent_s: the seconds of standing in for the other ranks, which are no part of the rank's computing.
+    busy_rails: how many rails send while this rank's rail does.
+    """
+
+    calls: list[RecordedCall] = field(default_factory=list)
+    spent_s: float = 0.0
+    busy_rails: float = 1.0
+
+
+class RecordingRank(SilentRank):
+    """The part of `Communicator` that data-parallel training uses. All other ranks are taken to have this rank's values."""
+
+    waited_s = 0.0
+
+    def __init__(self, shape: WorldShape, constants: Constants, log: CallLog, is_rail: bool = False):
+        """constants: by which the trainer chooses its buckets."""
+        super().__init__(0, shape.ranks, NodeLayout.of_sizes([shape.per_node] * shape.nodes))
+        self.shape = shape
+        self.log = log
+        self.transport = threads.alone().transport
+        self._constants = constants
+        self._is_rail = is_rail
+        self._levels: Levels | None = None
+
+    def selection(self) -> cost_model.Selection:
+        """As Communicator.selection."""
+        return cost_model.Selection(self.shape, self._constants, "forecast")
+
+    def levels(self) -> Levels | None:
+        """Return this rank's node and rail, which record in the same log."""
+        if self._levels is None and has_two_levels(self.layout):
+            nodes = self.shape.nodes
+            rail = RecordingRank(WorldShape(nodes, 1, nodes), self._constants, self.log, is_rail=True)
+            self._levels = Levels(self.split_by_node(), rail, self.shape.per_node, nodes, self.size)
+        return self._levels
+
+    def split_by_node(self) -> RecordingRank:
+        """As Communicator.split_by_node."""
+        per_node = self.shape.per_node
+        return RecordingRank(WorldShape(1, per_node, per_node), self._constants, self.log)
+
+    def group(self, ranks: Sequence[int]) -> Communicator:
+        """Return the communicator of a mesh's axis that has only this rank."""
+        assert list(ranks) == [self.rank]
+        return threads.alone()
+
+    def chunk(self, n: int, rank: int | None = None) -> slice:
+        """As Communicator.chunk."""
+        return schedule.split(n, self.size, self.rank if rank is None else rank)
+
+    def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np) -> Array:
+        """Return zeros, since no other rank fills its part."""
+        return xp.zeros(shape, dtype)
+
+    def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
+        """Record an all-reduce."""
+        with self._recording("allreduce", x, op, algorithm=algorithm):
+            return x
+
+    def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
+        """Record a reduce-scatter."""
+        with self._recording("reduce_scatter", x, op):
+            return super().reduce_scatter(x, op)
+
+    def allgather(self, x: Array) -> Array:
+        """Record an all-gather."""
+        with self._recording("allgather", x):
+            return super().allgather(x)
+
+    def alltoall(self, x: Array) -> Array:
+        """Record an all-to-all."""
+        with self._recording("alltoall", x):
+            return super().alltoall(x)
+
+    def broadcast(self, x: Array, root: int = 0) -> Array:
+        """Record a broadcast. Its root changes no cost."""
+        with self._recording("broadcast", x):
+            return x
+
+    def allgather_object(self, value: T) -> list[T]:
+        """Record an all-gather of pickles."""
+        self._record_pickles("allgather", value, self.size)
+        return [value] * self.size
+
+    def broadcast_object(self, value: T, root: int = 0) -> T:
+        """Record a broadcast of a pickle."""
+        self._record_pickles("broadcast", value, 1)
+        return value
+
+    def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
+        """Record an all-reduce as long as a pickle."""
+        self._record_pickles("allreduce", value, 1)
+        return value
+
+    def on_root(self, work: Callable[[], T]) -> T:
+        """Return work(). No step calls it."""
+        return work()
+
+    on_all = on_root
+
+    def _record_pickles(self, kind: str, value: object, count: int) -> None:
+        if self.size > 1:
+            self.log.calls.append(RecordedCall(Call(kind, count * len(pickle.dumps(value))), self.shape))
+
+    @contextmanager
+    def _recording(self, kind: str, x: Array, op: str = "", algorithm: str = "auto") -> Iterator[None]:
+        began = perf_counter()
+        yield
+        if self.size > 1:
+            widens = bool(op) and self.size > 2 and accumulation_dtype(x.dtype) != x.dtype
+            sharers = self.log.busy_rails if self._is_rail else 1.0
+            self.log.calls.append(RecordedCall(Call(kind, x.size, x.itemsize, widens), self.shape, algorithm, sharers))
+        self.log.spent_s += perf_counter() - began

@@ -1,0 +1,286 @@
+"""Rehearses the trainer's own step as one rank of a large job, and returns what it computed and would have sent."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+from collections.abc import Callable
+from time import perf_counter
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+
+from hpcai.bench.forecast_rank import CallLog, RecordedCall, RecordingRank
+from hpcai.comm.algorithms.schedule import ceil_div
+from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
+from hpcai.comm.background import Deferred
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.cost_model import Constants
+from hpcai.comm.layout import NodeLayout
+from hpcai.core.choices import OFF, Requirements, allowed, because, other_than, unmet
+from hpcai.core.xp import Array
+from hpcai.data.dataset import Dataset
+from hpcai.errors import UsageError
+from hpcai.parallel import mesh
+from hpcai.reduce.reducer import Reduced, chunks_of
+from hpcai.strategies.strategy import State, find_state
+from hpcai.strategies.wrappers.compressed import CompressionState
+from hpcai.train import buckets
+from hpcai.train.builders import parts
+from hpcai.train.options.compatibility import spelled
+from hpcai.train.options.options import Options
+from hpcai.train.replica import Replica, new_replica
+from hpcai.train.run import batch_of, sample_buffer
+from hpcai.train.setup import data
+from hpcai.train.setup.auto_compress import BACKWARD_FRACTION
+from hpcai.train.step import train_step
+
+MAX_TIMED_STEPS = 25
+TIMED_S = 1.5
+"""Steps are timed until they have taken so many seconds. One step that is not timed comes first."""
+
+LR = 1e-9
+"""So small that the model stays finite, although its sums lack the other ranks."""
+
+_LEAVE_OUT = "leave it out to forecast the step without it"
+
+MODELED: Requirements = {
+    "tp": because(1, "only data parallelism and --zero are modeled"),
+    "pp": because(1, "only data parallelism and --zero are modeled"),
+    "strategy": because("sync", "only synchronous steps are modeled"),
+    "device": because("cpu", "leave it out, and give the time of a step on one GPU as --compute-ms"),
+    "compress": because(other_than("auto", "reproducible"), "name another codec, or none"),
+    "optimizer": because(other_than("muon"), "its ranks do unequal work; take adamw"),
+    "allreduce_algorithm": because(("auto", *(name for name in ALGORITHMS if name != "mpi")), "others have no schedule"),
+    "balance": because("equal", "all ranks are taken to be equally fast"),
+    "elastic": because("never", _LEAVE_OUT),
+    "redundancy": because(0, _LEAVE_OUT),
+    **dict.fromkeys(("private", "guard", "robust", "prune", "lora_rank", "dry_run", "find_lr"), because(OFF, _LEAVE_OUT)),
+}
+"""The values of options that a forecast covers."""
+
+
+class EarlyBucket(NamedTuple):
+    """A bucket that a thread reduces beside backward. ready_s: the seconds of computing until it is full."""
+
+    ready_s: float
+    coding_s: float
+    calls: tuple[RecordedCall, ...]
+
+
+class StepTrace(NamedTuple):
+    """What a rank does in a step.
+
+    computing_s: forward, backward and update.
+    backward_end_s: the part of that after which the rank waits for the early buckets.
+    coding_s, calls: encoding, decoding and rounding, and the collectives, both without those of the early buckets.
+    """
+
+    computing_s: float
+    backward_end_s: float
+    coding_s: float
+    calls: tuple[RecordedCall, ...]
+    early: tuple[EarlyBucket, ...]
+
+    @property
+    def all_coding_s(self) -> float:
+        """The seconds of coding on both threads."""
+        return self.coding_s + sum(bucket.coding_s for bucket in self.early)
+
+    @property
+    def all_calls(self) -> list[RecordedCall]:
+        """The collectives of both threads, in order."""
+        return [*(call for bucket in self.early for call in bucket.calls), *self.calls]
+
+
+class RankSpeed(NamedTuple):
+    """A rank's cores, and its seconds of computing and of coding in a step; None: they are measured."""
+
+    cores: int = 1
+    computing_s: float | None = None
+    coding_s: float | None = None
+
+
+def require_modeled(options: Options, ranks: int) -> None:
+    """Raise UsageError for options that the trainer refuses on so many ranks, or that no forecast covers."""
+    data.check_options(options, ranks)
+    settings = vars(options) | mesh.sizes(options.mesh, ranks)._asdict()
+    for name in unmet(MODELED, settings):
+        expected = allowed(MODELED[name])
+        raise UsageError(f"expected options that a forecast models, got {spelled(name, settings[name])}; {expected.reason}")
+
+
+class StepRehearsal:
+    """Rank 0's replica in a job of this shape.
+
+    samples: the largest share of a batch, for which all ranks wait.
+    overlaps: whether the trainer reduces buckets on a thread there.
+    """
+
+    def __init__(self, options: Options, dataset: Dataset, shape: WorldShape, constants: Constants, speed: RankSpeed):
+        """constants: by which the trainer chooses its buckets and the thread."""
+        self._options = dataclasses.replace(options, compress_warmup_steps=0)
+        self._dataset = dataset
+        self._speed = speed
+        self._log = CallLog()
+        self._clock = _StepClock(self._log)
+        rank = RecordingRank(shape, constants, self._log)
+        self.replica = new_replica(self._options, dataset, cast(Communicator, rank))
+        self.samples = ceil_div(options.batch, shape.ranks)
+        self.overlaps = _overlaps(options, self.replica, constants, speed.cores)
+        self.replica.carrier = self._clock if self.overlaps else Deferred()
+        strategy = self.replica.strategy
+        self.replica.strategy = strategy._replace(filled=functools.partial(self._clock.reduce, strategy.filled))
+        _log_busy_rails(self.replica, rank.layout, self._log)
+
+    def trace(self, comm: Communicator) -> StepTrace:
+        """Make some steps, and return the one of median length. Collective.
+
+        comm: the real ranks. All compute at once, as they would in a run, and the slowest one's step counts.
+        """
+        x, target = self._batch(comm)
+        step = functools.partial(self._step, x, target)
+        trace = step(0)
+        is_coding_timed = self._speed.coding_s is None and self._options.compress != "none"
+        if self._speed.computing_s is None or is_coding_timed:
+            trace = _median_step(step, comm)
+        if self._speed.computing_s is not None:
+            trace = _with_computing(trace, self._speed.computing_s, self.replica)
+        if self._speed.coding_s is not None:
+            trace = _with_coding(trace, self._speed.coding_s)
+        elif self._speed.computing_s is not None and not is_coding_timed:
+            trace = _with_coding(trace, 0.0)
+        return trace
+
+    def _batch(self, comm: Communicator) -> tuple[Array, Array]:
+        """Return a rank's samples, which repeat if the data are few; none if the time of computing is given. Collective."""
+        role = self.replica.role._replace(portion=(comm.rank, comm.size))
+        reader = dataclasses.replace(self.replica, strategy=self.replica.strategy._replace(role=lambda state: role))
+        options = dataclasses.replace(self._options, batch=self.samples * comm.size)
+        x, target, _ = batch_of(self._dataset, options, reader, 0, sample_buffer(self._dataset, self.samples, reader))
+        is_timed = self._speed.computing_s is None and len(x) > 0
+        index = np.arange(self.samples if is_timed else 0) % max(1, len(x))
+        return x[index], target[index]
+
+    def _step(self, x: Array, target: Array, step: int) -> StepTrace:
+        self._clock.begin()
+        train_step(self.replica, x, target, self._options.batch, step, LR)
+        return self._clock.end()
+
+
+class _StepClock(Deferred):
+    """Divides the time of a step. As a replica's carrier it reduces early buckets at once, and notes when they were full."""
+
+    def __init__(self, log: CallLog):
+        super().__init__()
+        self._log = log
+        self.begin()
+
+    def begin(self) -> None:
+        """Start a step."""
+        self._log.calls.clear()
+        self._early: list[EarlyBucket] = []
+        self._coding_s = 0.0
+        self._backward_end_s = 0.0
+        self._began = self._own_time()
+
+    def reduce(self, filled: Callable[[State, int], None], state: State, bucket: int) -> None:
+        """Call a strategy's `filled`, and count its time as coding."""
+        began = self._own_time()
+        filled(state, bucket)
+        self._coding_s += self._own_time() - began
+
+    def start(self, call: Callable[..., Any], *arguments: Any) -> None:
+        """Reduce an early bucket."""
+        ready_s = self._computing_s()
+        coded_before_s = self._coding_s
+        first = len(self._log.calls)
+        call(*arguments)
+        self._early.append(EarlyBucket(ready_s, self._coding_s - coded_before_s, tuple(self._log.calls[first:])))
+        del self._log.calls[first:]
+
+    def wait(self) -> None:
+        """Note that backward has ended."""
+        self._backward_end_s = self._computing_s()
+
+    def end(self) -> StepTrace:
+        """Return the step since `begin`."""
+        coding_s = self._coding_s - sum(bucket.coding_s for bucket in self._early)
+        return StepTrace(self._computing_s(), self._backward_end_s, coding_s, tuple(self._log.calls), tuple(self._early))
+
+    def _own_time(self) -> float:
+        return perf_counter() - self._log.spent_s
+
+    def _computing_s(self) -> float:
+        return self._own_time() - self._began - self._coding_s
+
+
+def _overlaps(options: Options, replica: Replica, constants: Constants, cores: int) -> bool:
+    """Return what `new_replica` decides if a rank has so many cores, and not those of this machine."""
+    if not parts.overlaps(options, replica.mesh):
+        return False
+    sent_bytes = [replica.buffers.grads[bucket].nbytes for bucket in replica.buckets]
+    gain_s = buckets.overlap_gain_s(sent_bytes, replica.mesh.world.layout, constants, spare_core=cores > 1)
+    return options.overlap == "always" or gain_s > 0
+
+
+def _log_busy_rails(replica: Replica, layout: NodeLayout, log: CallLog) -> None:
+    """Let each reducer that compresses by node tell the log how many rails share the link. Rank 0 sees only its own."""
+
+    def telling(reduce: Callable[..., Reduced], rails: float) -> Callable[..., Reduced]:
+        @functools.wraps(reduce)
+        def told(*arguments: Any) -> Reduced:
+            log.busy_rails = rails
+            return reduce(*arguments)
+
+        return told
+
+    compression = find_state(replica.state, CompressionState)
+    for bucket in compression.reducers if compression else ():
+        for part in bucket.parts:
+            reducer = part.reducer
+            if (chunks := chunks_of(reducer)) is None:
+                continue
+            length = part.where.stop - part.where.start
+            rails = length / chunks(layout, length)[0].stop  # a fraction, since the last rail takes the rest
+            part.reducer = reducer._replace(
+                reduce=telling(reducer.reduce, rails), keep=telling(reducer.keep, rails) if reducer.keep else None
+            )
+
+
+def _median_step(step: Callable[[int], StepTrace], comm: Communicator) -> StepTrace:
+    """Return the slowest rank's trace in the step where that is of median length. Collective."""
+    traces: list[StepTrace] = []
+    slowest_s: list[float] = []
+    while len(traces) < MAX_TIMED_STEPS and sum(slowest_s) < TIMED_S:
+        comm.barrier()
+        traces.append(step(len(traces) + 1))
+        slowest_s.append(float(comm.allreduce(np.array([_busy_s(traces[-1])]), "max")[0]))
+    median = int(np.argsort(slowest_s)[(len(traces) - 1) // 2])
+    _, rank = comm.allreduce_object((_busy_s(traces[median]), comm.rank), max)
+    return comm.broadcast_object(traces[median], rank)
+
+
+def _busy_s(trace: StepTrace) -> float:
+    return trace.computing_s + trace.all_coding_s
+
+
+def _with_computing(trace: StepTrace, computing_s: float, replica: Replica) -> StepTrace:
+    """Return the trace with this time of computing. The last micro-batch's backward ends it, and fills buckets evenly."""
+    backward_s = BACKWARD_FRACTION * computing_s / replica.micro_batches
+    lengths = [bucket.stop - bucket.start for bucket in replica.buckets]
+    early = [
+        bucket._replace(ready_s=computing_s - backward_s * (1 - filled / sum(lengths)))
+        for bucket, filled in zip(trace.early, itertools.accumulate(lengths), strict=False)
+    ]
+    return trace._replace(computing_s=computing_s, backward_end_s=computing_s, early=tuple(early))
+
+
+def _with_coding(trace: StepTrace, coding_s: float) -> StepTrace:
+    """Return the trace with this time of coding, which the buckets share as they shared the measured time."""
+    if not trace.early:
+        return trace._replace(coding_s=coding_s)
+    factor = coding_s / trace.all_coding_s
+    early = tuple(bucket._replace(coding_s=factor * bucket.coding_s) for bucket in trace.early)
+    return trace._replace(coding_s=factor * trace.coding_s, early=early)
