@@ -133,7 +133,12 @@ def test_public_names_are_there():
 def test_every_module_has_its_mirror_or_is_tested_through_one():
     """tests/ mirrors hpcai/: no test folder without its package."""
     for folder in (Path(__file__).parent).iterdir():
-        if any(folder.glob("test_*.py")) and folder.name not in ("bench", "cuda", "released"):  # cuda mirrors kernels/cuda
+        if any(folder.glob("test_*.py")) and folder.name not in (
+            "bench",
+            "cuda",
+            "released",
+            "scale",
+        ):  # cuda mirrors kernels/cuda
             assert (PACKAGE / folder.name).is_dir(), folder
 
 

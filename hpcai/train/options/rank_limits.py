@@ -34,13 +34,6 @@ def _codecs(options: Options) -> list[str]:
 
 LIMITS = (
     RankLimit(
-        "--strategy gossip:complete with --compress",
-        lambda options: options.strategy == "gossip:complete" and options.compress != "none",
-        max_ranks=256,
-        reason="every rank keeps a copy of every rank's parameters",
-        advice="take gossip:ring, or leave --compress out",
-    ),
-    RankLimit(
         "--strategy gossip:async",
         lambda options: options.strategy == "gossip:async",
         max_ranks=1024,

@@ -57,13 +57,13 @@ class Clock:
 
 
 class Comm:
-    """A rank and what others say to `allgather_object`; it has waited in the world and in one communicator split from it."""
+    """A rank and what others say to `gather_object`; it has waited in the world and in one communicator split from it."""
 
     def __init__(self, *others):
         self.others, self.size = others, 1 + len(others)
         self.waited_s, self.family = 3.0, [self, type("Split", (), {"waited_s": 4.0})()]
 
-    def allgather_object(self, own_times):
+    def gather_object(self, own_times):
         return [own_times, *self.others]
 
 

@@ -1,0 +1,49 @@
+"""The code of training all-gathers Python objects only where docs/notes/scale.md says so, whatever the options."""
+
+import ast
+from pathlib import Path
+
+import hpcai
+
+PACKAGE = Path(hpcai.__file__).parent
+
+SEARCHED = ("train", "reduce", "parallel", "strategies", "monitor")
+
+ALLOWED = {
+    ("reduce/verify.py", "outvoted"): "only after ranks have differed",
+    ("reduce/verify.py", "cross_check"): "only after ranks have differed",
+    ("reduce/verify.py", "_require_intact"): "only after a payload was damaged",
+    ("train/guard.py", "_share_of"): "--guard has a limit of ranks",
+    ("train/state/untrained.py", "_medians"): "--robust has a limit of ranks",
+    ("train/elastic/recover.py", "_shrink"): "--elastic has a limit of ranks",
+    ("strategies/parameter_server/asynchronous.py", "_hand_over"): "--elastic has a limit of ranks",
+}
+
+NOT_YET_MENDED = ("train/checkpoints/", "train/builders/base_model.py", "train/setup/data.py", "strategies/sharded.py")
+
+
+def gathering_functions(source):
+    """Return the names of a module's functions and methods that call `allgather_object` or a transport's `exchange`."""
+    top_level = ast.parse(source).body
+    methods = [member for node in top_level if isinstance(node, ast.ClassDef) for member in node.body]
+    functions = [node for node in top_level + methods if isinstance(node, ast.FunctionDef)]
+    return {function.name for function in functions if any(map(is_gather, ast.walk(function)))}
+
+
+def is_gather(node):
+    if not isinstance(node, ast.Attribute):
+        return False
+    return node.attr == "allgather_object" or (node.attr == "exchange" and not ast.unparse(node.value).endswith("backup"))
+
+
+def test_only_the_listed_functions_all_gather_objects():
+    paths = [path for package in SEARCHED for path in (PACKAGE / package).rglob("*.py")]
+    found = {(str(path.relative_to(PACKAGE)), name) for path in paths for name in gathering_functions(path.read_text())}
+    assert {place for place in found if not place[0].startswith(NOT_YET_MENDED)} == set(ALLOWED)
+
+
+def test_the_search_finds_both_names_also_in_methods_and_closures():
+    source = (
+        "def a(c): return lambda: c.allgather_object(1)\nclass B:\n def b(s): s.transport.exchange(1)\ndef c(c): c.allgather(1)"
+    )
+    assert gathering_functions(source) == {"a", "b"}
