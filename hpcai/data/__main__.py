@@ -71,6 +71,8 @@ def _open(options: argparse.Namespace, comm: Communicator, skip_broken: bool) ->
 
 def _inspect(options: argparse.Namespace, comm: Communicator) -> None:
     for split, loader in _open(options, comm, skip_broken=False).items():
+        if comm.rank != 0:
+            continue
         index = loader.feed.index
         files = [file for shard in index.shards for file in shard.files]
         blocks = max(1, round(len(index.rows) * loader.window / loader.samples))
@@ -86,8 +88,7 @@ def _inspect(options: argparse.Namespace, comm: Communicator) -> None:
             *[f"  and {counted(len(loader.columns) - LISTED, 'more column')}"] * (len(loader.columns) > LISTED),
             *[f"  classes  {name_list(loader.classes)}"] * bool(loader.classes),
         ]
-        if comm.rank == 0:
-            print(*lines, *(f"  {warning}" for warning in index.warnings), sep="\n")
+        print(*lines, *(f"  {warning}" for warning in index.warnings), sep="\n")
 
 
 def _verify(options: argparse.Namespace, comm: Communicator) -> None:

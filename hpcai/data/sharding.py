@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array, to_library
+from hpcai.data.node_cache import once_per_node
 from hpcai.ops import random
 from hpcai.ops.gpu import device
 
@@ -57,10 +58,19 @@ def phase(context: int, seed: int, epoch: int) -> int:
 
 
 def order(n: int, seed: int, epoch: int, xp: Any = np) -> Array:
-    """Return the order of the samples in an epoch: (n,) i64. Cost: 17 to 50 ns a sample."""
-    permutation = to_library(random.generator(seed, epoch).permutation(n), xp)
+    """Return the order of the samples in an epoch: (n,) i64. Cost: 17 to 50 ns and 8 bytes a sample, once a node."""
+    permutation = to_library(shuffled(n, seed, epoch), xp)
     device.synchronize(permutation)  # ranks that are threads share it, and their streams do not wait for each other
     return permutation
+
+
+def shuffled(n: int, seed: int, stream: int) -> Array:
+    """Return the numbers below n in the order that a stream of the seed gives them. A node holds one copy."""
+    return once_per_node(_permutation, n, random.check_seed(seed), stream, nbytes=8 * n)
+
+
+def _permutation(n: int, seed: int, stream: int) -> Array:
+    return random.generator(seed, stream).permutation(n)
 
 
 _cached_order = lru_cache(maxsize=2)(order)

@@ -5,6 +5,7 @@ Both classes work with any backend, also with Gloo under torchrun.
 
 from __future__ import annotations
 
+import functools
 import socket
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
@@ -14,7 +15,9 @@ import torch
 import torch.distributed as dist
 from torch.utils import data as torch_data
 
+from hpcai.comm import votes
 from hpcai.comm.launch.host import boot_id
+from hpcai.comm.layout import NodeLayout
 from hpcai.core.arguments import require, whole
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array
@@ -28,18 +31,49 @@ T = TypeVar("T")
 PERMUTED_AT_ONCE = 256
 """The number of batches whose indices are computed at a time."""
 
+BROADCAST_BYTES = 1 << 20
+"""The bytes of one broadcast. Every rank receives them, though only one of a node keeps them."""
+
 
 class _GroupRanks(LoaderRanks):
     """The ranks of a process group that takes tensors on the CPU. Collective."""
 
     def __init__(self, group: Any):
         self._group, self.rank, self.size = group, dist.get_rank(group), dist.get_world_size(group)
-        self.nodes = self.exchange((socket.gethostname(), boot_id()))
+        self._root = 0 if group is None else dist.get_global_rank(group, 0)
+        hosts = self.gather_object((socket.gethostname(), boot_id()))
+        self.layout = self.broadcast_object(NodeLayout(hosts or [0]))
 
-    def exchange(self, value: T) -> list[T]:
-        values: list[Any] = [None] * self.size
-        dist.all_gather_object(values, value, self._group)
+    def broadcast_object(self, value: T) -> T:
+        values = [value]
+        dist.broadcast_object_list(values, self._root, self._group)
+        return values[0]
+
+    def gather_object(self, value: T) -> list[T] | None:
+        values: list[Any] | None = [None] * self.size if self.rank == 0 else None
+        dist.gather_object(value, values, self._root, self._group)
         return values
+
+    def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
+        values = self.gather_object(value)
+        return self.broadcast_object(value if values is None else functools.reduce(combine, values))
+
+    def allgather_on_node(self, value: T) -> list[T]:
+        values = self.gather_object(value)
+        by_rank = None
+        if values is not None:
+            by_node = [[values[rank] for rank in members] for members in self.layout.nodes]
+            by_rank = [by_node[self.layout.node_of(rank)] for rank in range(self.size)]
+        received: list[Any] = [None]
+        dist.scatter_object_list(received, by_rank, self._root, self._group)
+        return list(received[0])
+
+    def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
+        scratch = np.empty(BROADCAST_BYTES, np.uint8)
+        for start in range(0, len(content), BROADCAST_BYTES):
+            part = content[start : start + BROADCAST_BYTES]
+            dist.broadcast(torch.from_numpy(part if takes_part else scratch[: len(part)]), self._root, self._group)
+        votes.all_true(self, True)  # the node's copy is complete
 
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
         lengths = [len(parts.get(rank, b"")) for rank in range(self.size)]

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import hpcai
+from hpcai.comm.layout import NodeLayout
 from hpcai.errors import DataError, UsageError
 from tests.data.loading import files
 
@@ -37,7 +38,7 @@ def test_any_history_gives_the_order_of_an_undisturbed_run(comm, world, tmp_path
             shares, new_state = [], None
             if comm.rank < size:
                 ranks = data.ranks(groups[size - 1])
-                ranks.nodes = [rank // per_node for rank in range(size)]
+                ranks.layout = NodeLayout(rank // per_node for rank in range(size))
                 loader = data.StatefulDataLoader(hpcai.data.loader(source, batch, ranks, seed, shuffle=shuffle, cache=cache == 1))
                 if state:
                     loader.load_state_dict(state)

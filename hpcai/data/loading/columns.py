@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
-import pyarrow as pa
 
 from hpcai.core.xp import Array
+from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.transforms import stack
 from hpcai.errors import DataError
 
@@ -216,6 +216,8 @@ def blank(columns: Sequence[FileColumn], count: int) -> Rows:
 
 def taken(rows: Rows, index: Array) -> Rows:
     """Return a copy of these rows. index: i64, within the rows."""
+    if all(isinstance(values, np.ndarray) for values in rows.values()):
+        return {name: values.take(index, 0) for name, values in rows.items()}
     positions = pa.Array.from_buffers(pa.int64(), len(index), [None, pa.py_buffer(np.ascontiguousarray(index, np.int64))])
     return {
         name: values.take(index, 0) if isinstance(values, np.ndarray) else values.take(positions) for name, values in rows.items()

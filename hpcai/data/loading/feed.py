@@ -17,6 +17,7 @@ from hpcai.data.loading.index import Broken, SourceIndex
 from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.data.loading.reading import TASK_BYTES, ReadAhead, read_blocks, stored_columns
 from hpcai.data.loading.store import ROUND_BYTES, SampleStore
+from hpcai.data.node_cache import once_per_node
 from hpcai.errors import DataError
 
 WINDOW_BYTES, WINDOW_BLOCKS = 256 << 20, 16
@@ -85,7 +86,7 @@ class Feed:
     def cache(self) -> SampleStore | None:
         """Return the store of all samples, which the first call reads; None if they are not cached. Collective."""
         if self.caches and self._cache is None:
-            store, blocks = self._store(self.index.size), np.arange(len(self.index.rows))
+            store, blocks = self._store(self.index.size), order.unshuffled(len(self.index.rows))
             reader = ReadAhead(self.index, [blocks], self.ranks.rank, self.ranks.size, 2 * ROUND_BYTES)
             try:
                 self.broken.update(store.fill(reader))
@@ -108,7 +109,7 @@ class Feed:
             ordered = min(ordered, TASK_BYTES // 2)
         windows = order.windows(index.rows, index.sizes, seed, epoch, window, ordered)
         windows = [part for part in windows if max(part.start, start) < min(part.stop, stop)]
-        size = max((int(index.sizes[part.blocks].sum()) for part in windows), default=0)
+        size = 0 if cache else max((int(index.sizes[part.blocks].sum()) for part in windows), default=0)
         store = cache or self._store(size)
         ahead = min(max(size // self.ranks.size, 4 * per_rank), max(1, self.memory // 4))
         reader = None if cache else ReadAhead(index, (part.blocks for part in windows), self.ranks.rank, self.ranks.size, ahead)
@@ -149,10 +150,8 @@ class Feed:
 
     def _numbering(self, blocks: Array) -> Callable[[Array], Array]:
         """Return the function that gives the samples' numbers in the index for their numbers within these blocks."""
-        rows = self.index.rows[blocks]
-        starts = np.cumsum(rows) - rows
-        shifts = self.index.starts[blocks] - starts
-        if (shifts == shifts[0]).all():
+        starts, shifts = once_per_node(_shifts, self.index.starts, blocks, nbytes=4 * blocks.nbytes).reshape(2, -1)
+        if len(shifts) == 1:
             return lambda numbers: numbers + shifts[0]
         return lambda numbers: numbers + shifts[np.searchsorted(starts, numbers, "right") - 1]
 
@@ -167,6 +166,15 @@ class Feed:
             for block, part in zip(blocks.tolist(), np.split(ids[by_id], firsts[1:]), strict=False)
         ]
         return forms.taken(forms.joined(parts or [forms.blank(stored_columns(self.index), 0)]), np.argsort(by_id))
+
+
+def _shifts(index_starts: Array, blocks: Array) -> Array:
+    """Return where each run of consecutive blocks starts among the samples of `blocks`, and then how much later in the index."""
+    rows = index_starts[blocks + 1] - index_starts[blocks]
+    starts = np.cumsum(rows) - rows
+    shifts = index_starts[blocks] - starts
+    firsts = order.run_bounds(shifts)[:-1]
+    return np.concatenate([starts[firsts], shifts[firsts]])
 
 
 def _block(index: SourceIndex, block: int) -> Rows:

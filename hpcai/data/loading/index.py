@@ -21,6 +21,7 @@ from hpcai.data.loading.columns import FileColumn, MissingValues, Rows
 from hpcai.data.loading.formats import table
 from hpcai.data.loading.formats.format import FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.ranks import LoaderRanks
+from hpcai.data.loading.shard_list import ShardList
 from hpcai.data.loading.storage import DataFile, Storage
 from hpcai.errors import DataError, HpcaiError, UsageError
 
@@ -71,12 +72,13 @@ class SourceIndex:
 
     shard_numbers, block_numbers: the block's shard, and its number there. rows, sizes: its samples, and about their bytes in
     memory. broken: the shards and lines that are left out. left_out: warnings about other files.
-    kept: by block, the rows that count, if not all do.
+    kept: by block, the rows that count, if not all do. fingerprint: a digest of the files' names and sizes and of the blocks'
+    lengths; files may move together to another folder or URL.
     """
 
     name: str
     format: FileFormat
-    shards: list[FileShard]
+    shards: ShardList
     columns: tuple[FileColumn, ...]
     shard_numbers: Array
     block_numbers: Array
@@ -93,17 +95,13 @@ class SourceIndex:
             reason = f": {self.broken[0].place} is broken: {self.broken[0].reason}" if self.broken else ""
             context = f" of {self.format.options.context} + 1 tokens" if self.format.options.context else ""
             raise DataError(f"{self.name}: expected at least one sample{context}, got none{reason}")
+        files = "\0".join(f"{file.name}\0{file.size}" for shard in self.shards for file in shard.files)
+        self.fingerprint = str(xxhash.xxh3_64(os.fsencode(files) + self.rows.astype("<i8").tobytes()).hexdigest())
 
     @property
     def warnings(self) -> list[str]:
         """The warnings about the files and lines that the index leaves out."""
         return self.left_out + [describe_broken(self.broken, self.samples)] * bool(self.broken)
-
-    @functools.cached_property
-    def fingerprint(self) -> str:
-        """A digest of the files' names and sizes and of the blocks' lengths. Files may move together to another folder or URL."""
-        files = "\0".join(f"{file.name}\0{file.size}" for shard in self.shards for file in shard.files)
-        return str(xxhash.xxh3_64(os.fsencode(files) + self.rows.astype("<i8").tobytes()).hexdigest())
 
     def read(self, block: int) -> Rows | Broken:
         """Return a block's rows. Raises: StorageError, and DataError for values that the columns cannot hold."""
@@ -156,24 +154,32 @@ def _attempt(storage: Storage, place: Callable[[], str], work: Callable[[], T], 
 
 
 def build(places: Sequence[str], options: ReadOptions, storage: Storage, ranks: LoaderRanks) -> SourceIndex:
-    """Return the index of a source. Rank 0 lists the files, and each rank scans a part of them. Collective.
+    """Return the index of a source, of which each node holds one copy. Collective.
 
-    Raises: UsageError, DataError, on all ranks.
+    Rank 0 lists the files, each rank scans a part of them, and rank 0 joins the results. Raises: UsageError, DataError, on all
+    ranks.
     """
     name = places[0] + f" and {len(places) - 1:,} more" * (len(places) > 1)
 
-    def listed() -> tuple[type[FileFormat], list[FileShard], list[str]]:
+    def listed() -> tuple[type[FileFormat], ShardList, int, list[str]]:
         all_files = listing.list_files(places, storage)
         form, files = table.choose(all_files, options, name)
         chosen = listing.of_split(files, options.split, name)
         paths = {file.path for file in files}
         others = [file for file in all_files if file.path not in paths]
-        return form, form(storage, options).shards(chosen, files + others), _left_out(form, files, others, options)
+        shards = form(storage, options).shards(chosen, files + others)
+        mean_bytes = sum(file.size for shard in shards for file in shard.files) // len(shards)
+        return form, ShardList.of(shards), mean_bytes, _left_out(form, files, others, options)
 
-    form, unscanned, left_out = ranks.on_root(listed)
+    form, unscanned, mean_bytes, left_out = ranks.share(listed)
     name += f", {options.split}" * bool(options.split)
     reader = form(storage, options)
-    outcomes = unscanned if unscanned[0].rows else _scanned(reader, unscanned, ranks)
+    outcomes = unscanned if unscanned[0].rows else _scanned(reader, unscanned, mean_bytes, ranks)
+    return ranks.share(lambda: _joined(name, reader, list(outcomes), left_out))
+
+
+def _joined(name: str, reader: FileFormat, outcomes: list[FileShard | Broken], left_out: list[str]) -> SourceIndex:
+    """Return the index of scanned shards. Raises: UsageError, DataError."""
     shards = [shard for shard in outcomes if isinstance(shard, FileShard) and any(shard.rows)]
     counts = np.array([len(shard.rows) for shard in shards], np.int64)
     rows, sizes = (np.fromiter(itertools.chain.from_iterable(shard[field] for shard in shards), np.int64) for field in (2, 3))
@@ -183,16 +189,21 @@ def build(places: Sequence[str], options: ReadOptions, storage: Storage, ranks: 
     broken = [outcome for outcome in outcomes if isinstance(outcome, Broken)]
     scanned = (outcome for outcome in outcomes if isinstance(outcome, FileShard))
     broken += [Broken(shard.files[0].path, reason, 1) for shard in scanned for reason in shard.skipped]
-    index = SourceIndex(name, reader, shards, _columns(reader, shards, name), *arrays, broken, left_out)  # type: ignore[call-arg, arg-type]
+    columns = _columns(reader, shards, name)
+    packed = ShardList.of(shard._replace(sizes=()) for shard in shards)
+    index = SourceIndex(name, reader, packed, columns, *arrays, broken, left_out)  # type: ignore[call-arg, arg-type]
     _require_small_blocks(index)
-    if form.compresses_cells and any(column.kind != "numbers" for column in index.columns):
-        index = dataclasses.replace(index, sizes=(index.sizes * ranks.on_root(lambda: _growth(index))).astype(np.int64))
+    if reader.compresses_cells and any(column.kind != "numbers" for column in columns):
+        index = dataclasses.replace(index, sizes=(index.sizes * _growth(index)).astype(np.int64))
         _require_small_blocks(index)
     return index
 
 
-def _scanned(reader: FileFormat, shards: list[FileShard], ranks: LoaderRanks) -> list[FileShard | Broken]:
-    """Return each shard with its blocks. Collective. Raises: DataError for a broken shard, unless the options skip it."""
+def _scanned(reader: FileFormat, shards: ShardList, mean_bytes: int, ranks: LoaderRanks) -> list[FileShard | Broken]:
+    """Return each shard with its blocks on rank 0, and nothing on the other ranks. Collective.
+
+    Raises: DataError for a broken shard, unless the options skip it.
+    """
 
     def scan(shard: FileShard) -> FileShard | Broken:
         outcome = _attempt(
@@ -208,14 +219,14 @@ def _scanned(reader: FileFormat, shards: list[FileShard], ranks: LoaderRanks) ->
         with ThreadPoolExecutor(REMOTE_THREADS, "hpcai-scan") as pool:
             return list(pool.map(scan, own))
 
-    mean_bytes = sum(file.size for shard in shards for file in shard.files) // len(shards)
     step = ranks.size * max(REMOTE_THREADS, min(ROUND_SHARDS, ROUND_BYTES // max(mean_bytes, 1)))
-    outcomes: list[FileShard | Broken] = [*shards]
+    outcomes: dict[int, FileShard | Broken] = {}
     for start in range(0, len(shards), step):
-        parts = ranks.on_all(functools.partial(scan_all, shards[start + ranks.rank : start + step : ranks.size]))
-        for rank, part in enumerate(parts):
-            outcomes[start + rank : start + step : ranks.size] = part
-    return outcomes
+        numbers = range(len(shards))[start + ranks.rank : start + step : ranks.size]
+        own = ranks.on_all(functools.partial(scan_all, [shards[number] for number in numbers]))
+        for part in ranks.gather_object(dict(zip(numbers, own, strict=True))) or ():
+            outcomes.update(part)
+    return [outcomes[number] for number in sorted(outcomes)]
 
 
 def _columns(reader: FileFormat, shards: list[FileShard], name: str) -> tuple[FileColumn, ...]:

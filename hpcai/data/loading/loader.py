@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import os
 import re
 import warnings
@@ -10,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import job
+from hpcai.comm import job, votes
 from hpcai.core.arguments import number, one_of, require, whole
 from hpcai.core.text import counted, in_bytes, short_repr
 from hpcai.core.xp import Array
@@ -118,13 +119,9 @@ def loader(
             "skip_broken": skip_broken,
         }
 
-    for rank, values in enumerate(everyone := ranks.on_all(checked)):
-        for name, value in values.items():
-            if value != (first := everyone[0][name]):
-                raise UsageError(
-                    f"{name}: expected the same on all ranks, got {short_repr(first)} on rank 0 and {short_repr(value)} on rank "
-                    f"{rank}; the loader divides the samples among the ranks itself"
-                )
+    own = ranks.on_all(checked)
+    first = ranks.broadcast_object(own)
+    ranks.on_all(lambda: _require_same_arguments(first, own, ranks.rank))
     limit = _bytes(memory) or max(MIN_MEMORY, ranks.memory_per_rank() // 2)
     options = ReadOptions(
         limit // 2,
@@ -146,6 +143,16 @@ def loader(
     for warning in feed.index.warnings if ranks.rank == 0 else ():
         warnings.warn(warning, stacklevel=2)
     return Loader(feed, decoder, int(batch), int(seed), window, bool(drop_last), int(workers))
+
+
+def _require_same_arguments(first: dict[str, Any], own: dict[str, Any], rank: int) -> None:
+    """Raise UsageError if this rank's arguments differ from `first`, those of rank 0."""
+    for name, value in own.items():
+        if value != first[name]:
+            raise UsageError(
+                f"{name}: expected the same on all ranks, got {short_repr(first[name])} on rank 0 and {short_repr(value)} on "
+                f"rank {rank}; the loader divides the samples among the ranks itself"
+            )
 
 
 def splits_of(source: Any, context: int | None = None) -> list[str]:
@@ -308,8 +315,8 @@ class Loader:
 
     def _report_broken(self) -> None:
         if self.feed.index.format.options.skip_broken:
-            for found in self.feed.ranks.exchange(self._broken_samples) if self.decoder.media else ():
-                self._broken_samples.update(found)
+            if self.decoder.media:
+                self._broken_samples = self.feed.ranks.allreduce_object(self._broken_samples, operator.or_)
             broken, reported = self.broken, self._reported
             self._reported = len(broken)
             if len(broken) > reported and self.feed.ranks.rank == 0:
@@ -341,14 +348,15 @@ class Loader:
         The ranks and the batch may differ from then. The state's seed and window replace the loader's.
         Raises: UsageError for a value that is no state, or that differs between ranks; DataError for the state of other files.
         """
-        states = self.feed.ranks.on_all(lambda: self._checked(state))
-        if (other := next((rank for rank, value in enumerate(states) if value != states[0]), None)) is not None:
-            raise UsageError(
-                f"expected the same state on all ranks, got {states[0]} on rank 0 and {states[other]} on rank {other}"
-            )
-        self.feed.require_window(states[0]["window"], "the state's order")
-        self.seed, self.window = states[0]["seed"], states[0]["window"]
-        self._move(states[0]["epoch"], states[0]["position"])
+        ranks = self.feed.ranks
+        own = ranks.on_all(lambda: self._checked(state))
+        first = ranks.broadcast_object(own)
+        if other := votes.first(ranks, None if own == first else f"{own} on rank {ranks.rank}"):
+            raise UsageError(f"expected the same state on all ranks, got {first} on rank 0 and {other}")
+        self.feed.require_window(own["window"], "the state's order")
+        self.seed = own["seed"]
+        self.window = own["window"]
+        self._move(own["epoch"], own["position"])
         return self
 
     def _checked(self, state: Any) -> dict[str, int]:

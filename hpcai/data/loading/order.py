@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
 
 from hpcai.core.xp import Array
+from hpcai.data.node_cache import once_per_node
+from hpcai.data.sharding import shuffled
 from hpcai.ops import random
 
 TABLE_LIMIT = 1 << 22
@@ -42,19 +43,46 @@ def windows(rows: Array, sizes: Array, seed: int, epoch: int, window: int, bytes
     rows, sizes: the samples and the bytes of each block. window: about the number of samples that are shuffled together; 0 keeps
     the order of the files, in windows of about `bytes_in_order`.
     """
-    total, blocks = int(rows.sum()), np.arange(len(rows))
+    total = int(rows.sum())
     if window >= total:
-        return [OrderWindow(0, total, blocks, epoch)]
-    if window:
-        blocks = random.generator(seed, epoch).permutation(len(rows))
-    starts = np.concatenate([[0], np.cumsum(rows[blocks])])
-    count = -(-total // max(window, 1))  # the windows get equal lengths, since a short last one would mix badly
-    numbers = starts[:-1] // -(-total // count) if window else (np.cumsum(sizes) - sizes) // bytes_in_order
-    cuts = [0, *(np.flatnonzero(np.diff(numbers)) + 1).tolist(), len(rows)]
+        return [OrderWindow(0, total, unshuffled(len(rows)), epoch)]
+    blocks = shuffled(len(rows), seed, epoch) if window else unshuffled(len(rows))
+    bounds = once_per_node(_window_bounds, rows, sizes, blocks, window, bytes_in_order, nbytes=4 * rows.nbytes)
+    cuts, starts = bounds.reshape(2, -1).tolist()
     return [
-        OrderWindow(int(starts[first]), int(starts[stop]), blocks[first:stop], (number << 32 | epoch) if window else None)
-        for number, (first, stop) in enumerate(pairwise(cuts), 1)
+        OrderWindow(starts[i - 1], starts[i], blocks[cuts[i - 1] : cuts[i]], (i << 32 | epoch) if window else None)
+        for i in range(1, len(cuts))
     ]
+
+
+def _window_bounds(rows: Array, sizes: Array, blocks: Array, window: int, bytes_in_order: int) -> Array:
+    """Return where each window begins and the last ends: first among `blocks`, then among the samples."""
+    starts = np.concatenate([[0], np.cumsum(rows[blocks])])
+    if window:
+        total = int(starts[-1])
+        count = -(-total // window)  # the windows get equal lengths, since a short last one would mix badly
+        cuts = run_bounds(starts[:-1] // -(-total // count))
+    else:
+        cuts = run_bounds((np.cumsum(sizes) - sizes) // bytes_in_order)
+    return np.concatenate([cuts, starts[cuts]])
+
+
+def run_bounds(values: Array) -> Array:
+    """Return where each run of equal values begins, and where the last ends.
+
+    >>> run_bounds(np.array([0, 0, 2, 3, 3])).tolist()
+    [0, 2, 3, 5]
+    """
+    return np.concatenate([[0], np.flatnonzero(np.diff(values)) + 1, [len(values)]])
+
+
+def unshuffled(n: int) -> Array:
+    """Return the numbers below n. A node holds one copy."""
+    return once_per_node(_numbers_below, n, nbytes=8 * n)
+
+
+def _numbers_below(n: int) -> Array:
+    return np.arange(n, dtype=np.int64)
 
 
 def permutation(n: int, seed: int, stream: int | None) -> Callable[[Array], Array]:
@@ -65,11 +93,10 @@ def permutation(n: int, seed: int, stream: int | None) -> Callable[[Array], Arra
     """
     if stream is None:
         return lambda positions: positions
-    generator = random.generator(seed, stream)
     if n <= TABLE_LIMIT:
-        return generator.permutation(n).take
+        return shuffled(n, seed, stream).take
     base = math.isqrt(n - 1) + 1
-    tables = generator.integers(base, size=(ROUNDS, base))
+    tables = random.generator(seed, stream).integers(base, size=(ROUNDS, base))
 
     def permuted(positions: Array) -> Array:
         high, low = np.divmod(positions, base)

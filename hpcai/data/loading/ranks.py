@@ -2,87 +2,168 @@
 
 from __future__ import annotations
 
-import collections
 import math
 import mmap
+import operator
 import os
+import pickle
+import sys
+import threading
 import weakref
 from collections.abc import Callable, Mapping
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.checks import picklable_error
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.message import MESSAGE_BYTES
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.core import memory
-from hpcai.core.text import in_bytes
+from hpcai.core.text import counted, in_bytes
 from hpcai.core.xp import Array
 from hpcai.errors import DataError
 
 T = TypeVar("T")
 
-BROADCAST_BYTES = 1 << 24
+BROADCAST_BYTES = 1 << 26
+"""The bytes that are broadcast between two meetings of all ranks, so that none waits long enough to count as stalled."""
+
+SHARED_BYTES = 1 << 20
+"""The least size of a value of which the ranks of a node hold one copy."""
+
+ALIGNMENT = 64
+
+_has_warned = threading.Event()
+"""Set once this process has warned of ranks that cannot share memory."""
 
 
 class LoaderRanks:
-    """The few collectives that a loader needs; this class itself is one rank alone. nodes: each rank's node, as any value."""
+    """The few collectives that a loader needs; this class itself is one rank alone. All methods are collective."""
 
-    rank, size = 0, 1
-    nodes: list[Any] = [0]
+    rank = 0
+    size = 1
+    layout = NodeLayout([0])
 
-    def exchange(self, value: T) -> list[T]:
-        """Return every rank's value. Collective."""
+    @property
+    def node_ranks(self) -> tuple[int, ...]:
+        """The ranks of this rank's node. Not collective."""
+        return self.layout.nodes[self.layout.node_of(self.rank)]
+
+    def broadcast_object(self, value: T) -> T:
+        """Return rank 0's value."""
+        return value
+
+    def gather_object(self, value: T) -> list[T] | None:
+        """Return every rank's value on rank 0, and None on the others."""
         return [value]
 
+    def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
+        """As Communicator.allreduce_object."""
+        return value
+
+    def allgather_on_node(self, value: T) -> list[T]:
+        """Return the value of each rank of this node."""
+        return [value]
+
+    def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
+        """Copy rank 0's bytes into those of the ranks that take part. Rank 0 does, and all have as many bytes."""
+
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
-        """Send each part to its rank, which is not this one, and return the buffers that were sent here by rank. Collective."""
+        """Send each part to its rank, which is not this one, and return the buffers that were sent here by rank."""
         return {}
 
-    def on_all(self, work: Callable[[], T]) -> list[T]:
-        """Return every rank's result of `work`. If it fails on any rank, all ranks raise. Collective."""
+    def on_all(self, work: Callable[[], T]) -> T:
+        """Return this rank's result of `work`. If it fails on any rank, all raise the error of the lowest such rank."""
         if self.size == 1:
-            return [work()]
-        result, failure = None, None
+            return work()
         try:
             result = work()
         except Exception as error:
-            failure = error
-        outcomes = self.exchange((result, failure and picklable_error(failure)))
-        if first := next((error for _, error in outcomes if error), None):
-            raise failure if failure and first is outcomes[self.rank][1] else first
-        return [result for result, _ in outcomes]  # type: ignore[misc]
+            rank, first_error = votes.first(self, (self.rank, picklable_error(error)))  # type: ignore[misc]
+            if rank == self.rank:
+                raise
+            raise first_error from None
+        if failure := votes.first(self, None):
+            raise failure[1]
+        return result
 
     def on_root(self, work: Callable[[], T]) -> T:
-        """Return rank 0's result of `work`, or raise its error. Collective."""
-        return self.on_all(work if self.rank == 0 else lambda: None)[0]  # type: ignore[return-value]
+        """Return rank 0's result of `work`, or raise its error."""
+        return self.broadcast_object(self._on_root_alone(work))
+
+    def _on_root_alone(self, work: Callable[[], T]) -> Any:
+        return self.on_all(work if self.rank == 0 else lambda: None)
+
+    def share(self, work: Callable[[], T]) -> T:
+        """As `on_root`, but each node holds one copy of the result's contiguous arrays, which are read-only."""
+        if self.size == 1:
+            return work()
+        packed = self._on_root_alone(lambda: _pack(work()))
+        if packed is not None and packed.nbytes >= SHARED_BYTES:
+            described = self.broadcast_object(packed._replace(content=None))
+        else:
+            described = self.broadcast_object(packed)
+        content = described.content
+        if content is None:
+            content = _broadcast_bytes_to_nodes(self, packed and packed.content, described.nbytes)
+        content.flags.writeable = False
+        result: T = pickle.loads(described.head, buffers=[content[start:stop] for start, stop in described.spans])
+        return result
 
     def memory_per_rank(self) -> int:
-        """Return the least over all ranks of a rank's share of its node's free memory, in bytes. Collective."""
-        counts = collections.Counter(self.nodes)
-        return min(free // counts[node] for free, node in zip(self.exchange(memory.available()), self.nodes, strict=True))
+        """Return the least over all ranks of a rank's share of its node's free memory, in bytes."""
+        return self.allreduce_object(memory.available() // len(self.node_ranks), min)
 
 
 class CommunicatorRanks(LoaderRanks):
-    """The ranks of a communicator. Collective."""
+    """The ranks of a communicator."""
 
     def __init__(self, comm: Communicator):
-        self.comm, self.rank, self.size = comm, comm.rank, comm.size
-        self.nodes = comm.allgather_object(comm.split_by_node().transport.ranks[0]) if comm.size > 1 else [0]
+        self.comm = comm
+        self.rank = comm.rank
+        self.size = comm.size
+        self.layout = comm.layout
         self._messages: Communicator | None = None
 
-    def exchange(self, value: T) -> list[T]:
+    def broadcast_object(self, value: T) -> T:
         """See LoaderRanks."""
-        return self.comm.allgather_object(value)
+        return self.comm.broadcast_object(value) if self.size > 1 else value
+
+    def gather_object(self, value: T) -> list[T] | None:
+        """See LoaderRanks."""
+        return self.comm.gather_object(value) if self.size > 1 else [value]
+
+    def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
+        """See LoaderRanks."""
+        return self.comm.allreduce_object(value, combine) if self.size > 1 else value
+
+    def allgather_on_node(self, value: T) -> list[T]:
+        """See LoaderRanks."""
+        if len(self.layout.nodes) == 1:
+            return self.comm.allgather_object(value)
+        votes.all_true(self.comm, True)  # a rank that is in another call gets an error here, where the node's call would wait
+        return self.comm.split_by_node().allgather_object(value)
+
+    def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
+        """See LoaderRanks."""
+        receivers = self.comm.split(0 if takes_part else None)
+        for start in range(0, len(content), BROADCAST_BYTES):
+            if receivers is not None:
+                receivers.broadcast(content[start : start + BROADCAST_BYTES])
+            self.comm.barrier()
 
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
         """See LoaderRanks. The messages have their own communicator, where they cannot meet the program's."""
         comm = self._messages = self._messages or self.comm.split(0)
         assert comm is not None
-        sizes = comm.alltoall(np.array([[len(parts.get(rank, b""))] for rank in range(self.size)], np.int64))[:, 0]
-        received = {rank: np.empty(size, np.uint8) for rank, size in enumerate(sizes.tolist()) if size}
+        sizes = np.zeros((self.size, 1), np.int64)
+        sizes[list(parts), 0] = [len(part) for part in parts.values()]
+        comm.alltoall(sizes)
+        received = {rank: np.empty(sizes[rank, 0], np.uint8) for rank in np.flatnonzero(sizes).tolist()}
         sent = {rank: np.frombuffer(part, np.uint8) for rank, part in parts.items()}
         pending = [
             start(buffer[begin : begin + MESSAGE_BYTES], rank)
@@ -95,28 +176,60 @@ class CommunicatorRanks(LoaderRanks):
         return received
 
 
+class _PackedValue(NamedTuple):
+    """A pickle without the bytes of its arrays. spans: where those of each start and stop in `content`, which has `nbytes`."""
+
+    head: bytes
+    spans: list[tuple[int, int]]
+    nbytes: int
+    content: Array | None
+
+
+def _pack(value: Any) -> _PackedValue:
+    buffers: list[pickle.PickleBuffer] = []
+    head = pickle.dumps(value, 5, buffer_callback=buffers.append)
+    spans = []
+    nbytes = 0
+    for buffer in buffers:
+        spans.append((nbytes, nbytes + buffer.raw().nbytes))
+        nbytes = spans[-1][1] + -spans[-1][1] % ALIGNMENT
+    content = np.zeros(nbytes, np.uint8)
+    for (start, stop), buffer in zip(spans, buffers, strict=True):
+        content[start:stop] = buffer.raw()
+    return _PackedValue(head, spans, nbytes, content)
+
+
 class NodeMemory:
     """Bytes that the ranks of each node share. Collective.
 
     A rank that cannot share, as where /dev/shm has no room for `bytes_per_rank`, has bytes of its own.
-    groups: for each rank, the lowest rank with the same bytes.
+
+    Attributes:
+        group: the ranks with the same bytes as this one, ascending.
+        is_whole: whether all ranks have the same bytes.
+        alone: the ranks that have bytes of their own though their node has other ranks, as bits of an integer.
     """
 
     def __init__(self, ranks: LoaderRanks, bytes_per_rank: int):
-        members = [rank for rank, node in enumerate(ranks.nodes) if node == ranks.nodes[ranks.rank]]
-
-        def exchange(value: Any) -> list[Any]:
-            values = ranks.exchange(value)
-            return [values[rank] for rank in members]
-
-        handle = mapping.open_without_name(SimpleNamespace(rank=members.index(ranks.rank), exchange=exchange))
-        shares = handle >= 0 and len(members) > 1 and _free_bytes(handle) > bytes_per_rank * len(members)
+        members = ranks.node_ranks
+        node = SimpleNamespace(rank=members.index(ranks.rank), exchange=ranks.allgather_on_node)
+        handle = mapping.open_without_name(node)
         if handle >= 0:
             weakref.finalize(self, os.close, handle)
-        lowest: dict[Any, int] = {}
-        pairs = enumerate(zip(ranks.nodes, ranks.exchange(shares), strict=True))  # rank 0 keeps the file open until all have
-        self.groups = np.array([lowest.setdefault(node, rank) if shared else rank for rank, (node, shared) in pairs])
-        self._handle, self._bytes = handle if shares else -1, np.empty(0, np.uint8)
+        has_neighbors = len(members) > 1
+        shares = has_neighbors and handle >= 0 and _free_bytes(handle) > bytes_per_rank * len(members)
+        own_bit = 1 << ranks.rank if has_neighbors and not shares else 0
+        self.alone: int = ranks.allreduce_object(own_bit, operator.or_)  # the node's first rank keeps the file open until here
+        self.group = self.sharing(members) if shares else (ranks.rank,)
+        self.is_whole = len(self.group) == ranks.size
+        self._handle = handle if shares else -1
+        self._bytes = np.empty(0, np.uint8)
+
+    def sharing(self, members: tuple[int, ...]) -> tuple[int, ...]:
+        """Return those of a node's ranks that have the node's bytes."""
+        if not self.alone:
+            return members
+        return tuple(member for member in members if not self.alone >> member & 1)
 
     def array(self, size: int) -> Array:
         """Return `size` bytes, at the same place as those of earlier calls. Memory is taken only for the bytes in use.
@@ -144,18 +257,55 @@ class NodeMemory:
 
 def broadcast_to_nodes(comm: Communicator, source: Array | None, shape: tuple[int, ...], dtype: np.dtype) -> Array:
     """Return rank 0's contiguous array `source` in one copy for each node. Collective. Raises: DataError if memory runs out."""
-    ranks, size = CommunicatorRanks(comm), math.prod(shape) * dtype.itemsize
-    shared = NodeMemory(ranks, size // ranks.nodes.count(ranks.nodes[ranks.rank]))
-    target, writes = shared.array(size), shared.groups[comm.rank] == comm.rank
-    ranks.on_all(lambda: shared.reserve(target if writes else target[:0]))
-    if source is not None:
-        target[:] = source.reshape(-1).view(np.uint8)
-    if shared.groups.any():
-        scratch = np.empty(BROADCAST_BYTES, np.uint8)
-        for part in np.split(target, range(BROADCAST_BYTES, size, BROADCAST_BYTES)):
-            comm.broadcast(part if writes else scratch[: len(part)])
-    comm.barrier()
-    return target.view(dtype).reshape(shape)
+    content = None if source is None else source.reshape(-1).view(np.uint8)
+    nbytes = math.prod(shape) * dtype.itemsize
+    return _broadcast_bytes_to_nodes(CommunicatorRanks(comm), content, nbytes).view(dtype).reshape(shape)
+
+
+def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: int) -> Array:
+    shared = NodeMemory(ranks, nbytes // len(ranks.node_ranks))
+    writes = shared.group[0] == ranks.rank
+    if shared.alone:
+        ranks.on_all(lambda: _require_room_for_copies(ranks, shared, nbytes))
+        if ranks.rank == 0:
+            _warn_of_copies(shared.alone.bit_count(), nbytes)
+
+    def allocate() -> Array:
+        target = shared.array(nbytes)
+        if writes:
+            shared.reserve(target)
+        if source is not None and ranks.rank == 0:
+            target[:] = source
+        return target
+
+    target = ranks.on_all(allocate)
+    if not shared.is_whole:
+        ranks.broadcast_bytes(target, writes)
+    return target
+
+
+def _require_room_for_copies(ranks: LoaderRanks, shared: NodeMemory, nbytes: int) -> None:
+    """Raise DataError if the copies of this node do not fit, since Linux would kill a rank without a message."""
+    sharing = len(shared.sharing(ranks.node_ranks))
+    copies = len(ranks.node_ranks) - max(0, sharing - 1)
+    free = memory.available()
+    if copies * nbytes > free:
+        raise DataError(
+            f"expected room for {in_bytes(nbytes)} in {mapping.FOLDER} of {os.uname().nodename}, or for "
+            f"{counted(copies, 'copy', 'copies')} in its memory, got {in_bytes(free)} of free memory; "
+            f"enlarge {mapping.FOLDER}, or start fewer ranks on a node"
+        )
+
+
+def _warn_of_copies(ranks_alone: int, nbytes: int) -> None:
+    if not _has_warned.is_set():
+        _has_warned.set()
+        print(
+            f"hpcai: warning: {mapping.FOLDER} is too small or not shared, so {in_bytes(nbytes)} that a node would hold once "
+            f"are copied to {counted(ranks_alone, 'rank')}",
+            file=sys.stderr,
+            flush=True,
+        )
 
 
 def _free_bytes(handle: int) -> int:

@@ -66,6 +66,9 @@ class Storage:
         self.timeout_s = timeout_s
         self._systems: dict[str, Any] = {}
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Storage, (self.timeout_s,)  # another rank makes its own connections
+
     def find(self, place: str) -> list[tuple[str, int]]:
         """Return the sorted paths and sizes of the files at a path, below a folder, or that a pattern matches."""
         if "://" not in place:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import dataclasses
+import copy
 from collections.abc import Callable, Generator, Hashable, Sequence
 from typing import Any, NamedTuple
 
@@ -36,6 +36,9 @@ _NO_INPUTS = (SAMPLE_RATE, "file", "__key__", *(f"__index_level_{level}__" for l
 """The columns that formats and pandas add."""
 
 MAX_CLASSES = 100_000
+
+_TOO_MANY = Ellipsis
+"""Stands for more than MAX_CLASSES values in a set. No column has it, and it keeps its identity in a pickle."""
 
 PROBED = 64
 """The number of samples from which the columns' shapes and sizes are judged."""
@@ -131,7 +134,7 @@ def dataset_of(loaders: Sequence[Loader], wishes: TrainingWishes) -> Dataset:
     if wishes.window is not None and bool(wishes.window) == bool(train.window):
         train.window = wishes.window
         train.feed.require_window(train.window, "the resumed run")
-    if len(set(ranks.nodes)) == 1:
+    if len(ranks.layout.nodes) == 1:
         for part in parts[1:]:
             part.feed.cache()
 
@@ -314,10 +317,11 @@ def _classes(feed: Feed, label: str) -> dict[Any, Any]:
     if column.classes:
         return dict(enumerate(column.classes))
     values: set[Any] = set()
-    only_label = dataclasses.replace(feed.index, columns=(column,))
-    for part in survey(only_label, feed.ranks, lambda rows, ids, broken: _distinct(column, rows[label])):
-        values |= part
-        if None in values or len(values) > MAX_CLASSES:
+    only_label = copy.copy(feed.index)
+    only_label.columns = (column,)
+    for part in survey(only_label, feed.ranks, lambda rows, ids, broken: _distinct(column, rows[label]), _union, values):
+        values = _union(values, part)
+        if None in values or _TOO_MANY in values:
             actual = (
                 "a missing one" if None in values else f"more than {MAX_CLASSES:,} classes; for numbers give --task regression"
             )
@@ -328,6 +332,14 @@ def _classes(feed: Feed, label: str) -> dict[Any, Any]:
 def _distinct(column: FileColumn, values: Any) -> set[Any]:
     cells = forms.cells_of(column, values)
     return {cell if cell == cell else None for cell in (cells if cells.dtype == object else np.unique(cells)).tolist()}
+
+
+def _union(first: set[Any], second: set[Any]) -> set[Any]:
+    """Return the values of both. Too many become _TOO_MANY, so that no rank collects all ranks' numbers; None stays."""
+    values = first | second
+    if _TOO_MANY in values or len(values) > MAX_CLASSES:
+        return {_TOO_MANY} | (values & {None})
+    return values
 
 
 def _merged(found: Sequence[dict[Any, Any]], label: str) -> list[Any]:

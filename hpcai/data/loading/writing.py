@@ -26,6 +26,9 @@ from hpcai.errors import DataError, UsageError
 STREAM = 2**32 - 1
 """The epoch whose random numbers choose the test samples."""
 
+Counts = dict[str, tuple[int, int]]
+"""By split, its files, and its samples or tokens."""
+
 
 class Tokenizing(NamedTuple):
     """file: a tokenizer.json; end: the token after each text."""
@@ -37,15 +40,16 @@ class Tokenizing(NamedTuple):
 
 def write(
     feeds: dict[str, Feed], folder: Path, shard_bytes: int, seed: int, shuffles: bool, test: float, tokenizing: Tokenizing | None
-) -> dict[str, tuple[int, int]]:
+) -> Counts:
     """Write the samples of each split into a new folder, completely or not at all. Collective.
 
-    test: the fraction of the samples that goes to the split "test". Returns: by split, its files, and its samples or tokens.
+    test: the fraction of the samples that goes to the split "test".
     Raises: UsageError, DataError, OSError, on all ranks.
     """
     ranks = next(iter(feeds.values())).ranks
     partial = ranks.on_root(lambda: _begin(folder))
-    counts: dict[str, tuple[int, int]] = {}
+    sides_in_order = [*feeds, "test"]
+    own: Counts = {}
 
     def write_sides(feed: Feed, number: int, rows: Rows, sides: dict[str, Array]) -> dict[str, int]:
         parts = {side: forms.taken(rows, np.flatnonzero(chosen)) for side, chosen in sides.items() if chosen.any()}
@@ -58,10 +62,9 @@ def write(
             for number, rows, ids in _shards(feed, shard_bytes, seed, shuffles):
                 is_test = transforms.uniform(transforms.sample_seeds(seed, STREAM, ids), 1)[:, 0] < test
                 sides = {split: ~is_test} | ({"test": is_test} if test else {})
-                written = ranks.on_all(functools.partial(write_sides, feed, number, rows, sides))
-                for side, count in (item for part in written for item in part.items()):
-                    files, total = counts.get(side, (0, 0))
-                    counts[side] = files + 1, total + count
+                for side, count in ranks.on_all(functools.partial(write_sides, feed, number, rows, sides)).items():
+                    own = _added(own, {side: (1, count)})
+        counts = dict(sorted(ranks.allreduce_object(own, _added).items(), key=lambda item: sides_in_order.index(item[0])))
         if test and len(counts) < 2:
             raise DataError(f"--test {test:g}: expected samples for training and for testing, got only {name_list([*counts])}")
         ranks.on_root(lambda: _finish(partial, folder, tokenizing))
@@ -70,6 +73,14 @@ def write(
             shutil.rmtree(partial, ignore_errors=True)
         raise
     return counts
+
+
+def _added(first: Counts, second: Counts) -> Counts:
+    total = dict(first)
+    for side, (files, count) in second.items():
+        files_before, count_before = total.get(side, (0, 0))
+        total[side] = files_before + files, count_before + count
+    return total
 
 
 def _begin(folder: Path) -> Path:

@@ -59,7 +59,7 @@ def dataset(options: Options, comm: Communicator, tokens: Callable[[], Tokens]) 
     from hpcai.data.loading import training  # here, since it imports Arrow
 
     compatibility.require_for_loaders(options)
-    if loaders and any(len(loader.feed.ranks.nodes) != comm.size for loader in loaders):
+    if loaders and any(loader.feed.ranks.size != comm.size for loader in loaders):
         raise UsageError("expected loaders of the ranks that train; give fit and the loaders the same comm")
     if loaders and options.ignore_columns:
         raise UsageError("ignore_columns: expected none with loaders; give each loader ignore=")

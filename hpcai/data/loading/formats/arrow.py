@@ -6,10 +6,7 @@ import functools
 from collections.abc import Sequence
 from typing import Any
 
-import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.parquet as pq
-
+from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import FileColumn, of_schema, of_type
 from hpcai.data.loading.formats.format import FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.storage import DataFile, RangeFile, Storage
@@ -25,7 +22,7 @@ def _expanded_size(table: Any) -> int:
     """Return the bytes of the texts that a table's dictionaries stand for."""
     chunks = (chunk for column in table.columns for chunk in getattr(column, "chunks", [column]))
     return sum(
-        pc.sum(pc.binary_length(chunk.dictionary).take(chunk.indices), min_count=0).as_py()
+        pa.compute.sum(pa.compute.binary_length(chunk.dictionary).take(chunk.indices), min_count=0).as_py()
         for chunk in chunks
         if isinstance(chunk, pa.DictionaryArray) and of_type("", chunk.type).kind in ("text", "bytes")
     )
@@ -74,7 +71,7 @@ class Parquet(FileFormat):
                 stop = max(start + size for start, size in zip(starts, sizes, strict=True))
                 if stop - min(starts) <= 2 * sum(sizes):
                     source.hold(min(starts), stop)
-            reader = pq.ParquetFile(
+            reader = pa.parquet.ParquetFile(
                 source, metadata=footer, read_dictionary=repeating, pre_buffer=False, page_checksum_verification=True
             ).reader
             table = reader.read_row_group(block, column_indices=leaves, use_threads=False)
@@ -82,14 +79,14 @@ class Parquet(FileFormat):
         return {column.name: table[column.name] for column in columns}
 
 
-def _footer(storage: Storage, file: DataFile) -> pq.FileMetaData:
-    reader = pq.ParquetReader()
+def _footer(storage: Storage, file: DataFile) -> pa.parquet.FileMetaData:
+    reader = pa.parquet.ParquetReader()
     with RangeFile(storage, file) if file.is_remote else pa.OSFile(file.path) as source:
         reader.open(source)
         return reader.metadata
 
 
-def _leaves(footer: pq.FileMetaData, columns: Sequence[FileColumn]) -> list[int]:
+def _leaves(footer: pa.parquet.FileMetaData, columns: Sequence[FileColumn]) -> list[int]:
     """Return the numbers of the file's flat columns that belong to these columns."""
     names = {column.name for column in columns}
     leaves = [footer.schema.column(i) for i in range(footer.num_columns)]
@@ -120,7 +117,7 @@ class ArrowFiles(FileFormat):
         with self._source(shard.files[0], mapped=True) as source:
             is_file = source.read(6) == b"ARROW1"
             source.seek(0)
-            reader = (pa.ipc.open_file if is_file else pa.ipc.open_stream)(source, options=_ONE_THREAD)
+            reader = (pa.ipc.open_file if is_file else pa.ipc.open_stream)(source, options=_one_thread())
             columns = of_schema(reader.schema)
             offsets.append(source.tell())
             for batch in map(reader.get_batch, range(reader.num_record_batches)) if is_file else reader:
@@ -135,9 +132,9 @@ class ArrowFiles(FileFormat):
         """See FileFormat."""
         with self._source(shard.files[0], mapped=False) as source:
             if shard.layout is None:
-                batch = pa.ipc.open_file(source, options=_ONE_THREAD).get_batch(block)
+                batch = pa.ipc.open_file(source, options=_one_thread()).get_batch(block)
             elif not shard.layout:
-                batch = pa.ipc.open_stream(source, options=_ONE_THREAD).read_all()
+                batch = pa.ipc.open_stream(source, options=_one_thread()).read_all()
             else:
                 schema = pa.ipc.open_stream(source).schema
                 batch = pa.ipc.read_record_batch(
@@ -149,4 +146,5 @@ class ArrowFiles(FileFormat):
         return {column.name: batch[column.name] for column in columns}
 
 
-_ONE_THREAD = pa.ipc.IpcReadOptions(use_threads=False)
+def _one_thread() -> pa.ipc.IpcReadOptions:
+    return pa.ipc.IpcReadOptions(use_threads=False)

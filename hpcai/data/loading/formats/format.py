@@ -7,9 +7,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import pyarrow as pa
-
 from hpcai.core.text import in_bytes
+from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.storage import DataFile, RangeFile, Storage
 from hpcai.errors import DataError
@@ -65,9 +64,15 @@ class FileFormat:
     """Whether shards lack the columns that are not to be read."""
     compresses_cells = False
     """Whether cells may take much more memory than the sizes that a scan returns."""
+    uses_arrow = True
 
     def __init__(self, storage: Storage, options: ReadOptions):
         self.storage, self.options = storage, options
+        if self.uses_arrow:
+            pa.load()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.storage, self.options)  # without what a format keeps of the files
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
         """Return the shards of these files, which are not yet scanned. listed: the source's files of any format and split."""

@@ -8,10 +8,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.json
 
 from hpcai.core.text import in_bytes, one_line
+from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import FileColumn, common, of_type
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, codec_of, compressed
 from hpcai.data.loading.storage import DataFile

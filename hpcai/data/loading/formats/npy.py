@@ -37,6 +37,7 @@ class Npy(FileFormat):
 
     name, skips_unwanted = "npy", True
     suffixes: tuple[str, ...] = (".npy",)
+    uses_arrow = False
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
         """See FileFormat."""
