@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import deadlines
+from hpcai.comm import deadlines, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import library, ulfm
@@ -99,12 +99,14 @@ class Channel:
                 raise identity.refusal("the channel to solvers", "run a coupled job without encryption")
             learners = comm.allgather_object(self.MPI.COMM_WORLD.rank)
             ranks = comm.on_all(lambda: self._plan(learners, solvers, spares, command, count))
-            if len(set(comm.allgather_object((group_size, spares, self.count, tuple(ranks))))) > 1:
+            if len(votes.distinct(comm, (group_size, spares, self.count, tuple(ranks)))) > 1:
                 raise UsageError("expected the same group_size, solvers, spares and count on all ranks of the learner")
-            arrays = comm.allgather_object(comm.on_all(lambda: self._connect(ranks, spares)))
-            for rank, theirs in enumerate(arrays):
-                layout.require_equal(arrays[0], theirs, "the groups of learner rank 0", f"those of rank {rank}")
-        self._arrays = arrays[0]
+            own = comm.on_all(lambda: self._connect(ranks, spares))
+            first = comm.broadcast_object(own)
+            if differing := votes.first(comm, None if own == first else (comm.rank, own)):
+                rank, theirs = differing
+                layout.require_equal(first, theirs, "the groups of learner rank 0", f"those of rank {rank}")
+        self._arrays = first
         self.observations = {array.name: array for array in self._arrays if array.role == protocol.OBSERVATION}
         self.actions = {array.name: array for array in self._arrays if array.role == protocol.ACTION}
 

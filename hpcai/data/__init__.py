@@ -18,6 +18,6 @@ else:
     def __getattr__(name: str) -> Any:
         if name not in ("Loader", "loader"):
             return released.old_attribute(__name__, name)
-        from hpcai.data.loading import loader  # here, since it imports Arrow
+        from hpcai.data.loading import loader  # here, since most programs need none of its modules
 
         return getattr(loader, name)

@@ -54,7 +54,7 @@ def _run(comm: Communicator, arguments: Sequence[str]) -> None:
 
 def _open(options: argparse.Namespace, comm: Communicator, skip_broken: bool) -> dict[str | None, Loader]:
     """Return a loader for each split of the source, or for all of it under the key None. Collective."""
-    from hpcai.data.loading.loader import loader, splits_of  # here, since it imports Arrow
+    from hpcai.data.loading.loader import loader, splits_of
 
     columns = options.columns.split(",") if options.columns else None
     settings = {"columns": columns, "memory": options.memory, "context": options.context, "token_dtype": options.token_dtype}

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset, Samples, hold_out, take_samples
@@ -528,17 +529,16 @@ def require_same(comm: Any, data: Any, advice: str) -> None:
     comm: a Communicator; data: arrays in a tuple, list, dict or Dataset; ranks other than 0 may have None in their place.
     Functions and objects that produce samples are not compared.
     """
-    if differing := differing_ranks(comm, data):
-        raise DataError(f"rank {differing[0]} has other arrays than rank 0; {advice}")
+    if differing := votes.first(comm, differs_from_root(comm, data) and f"rank {comm.rank}"):
+        raise DataError(f"{differing} has other arrays than rank 0; {advice}")
 
 
-def differing_ranks(comm: Any, data: Any) -> list[int]:
-    """Return the ranks that `require_same` would refuse. Collective."""
+def differs_from_root(comm: Any, data: Any) -> bool:
+    """Return whether `require_same` would refuse this rank. Collective."""
     if comm.size == 1:
-        return []
+        return False
     first, own = comm.on_root(lambda: _probes(data)), _probes(data)
-    differs = comm.allgather_object(bool(first) and any(rows for rows, _ in own) and not _probes_match(first, own))
-    return [rank for rank in range(comm.size) if differs[rank]]
+    return bool(first) and any(rows for rows, _ in own) and not _probes_match(first, own)
 
 
 def _probes(data: Any) -> list[tuple[int, Array]]:

@@ -10,8 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.core.xp import Array
-from hpcai.data.arrays import differing_ranks, is_frame, is_label_name
+from hpcai.data.arrays import differs_from_root, is_frame, is_label_name
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import row_hashes
 from hpcai.errors import DataError
@@ -38,20 +39,19 @@ def require_no_shards(comm: Any, data: Any, advice: str) -> None:
 
     Collective. comm, data: as for `arrays.require_same`. Cost: a hash of each row, only if the ranks' arrays differ.
     """
-    differing = differing_ranks(comm, data)
-    if not differing:
+    differs = differs_from_root(comm, data)
+    if not votes.any_true(comm, differs):
         return
-    own = comm.on_all(lambda: _hashes(data) if comm.rank in (0, *differing) else None)
-    root = comm.on_root(lambda: own)
-    is_same = comm.rank not in differing or (own is not None and root is not None and np.array_equal(own.all, root.all))
-    verdicts = comm.allgather_object((is_same, is_same or _has_same_origin(own, root)))
-    for rank, (_, is_related) in enumerate(verdicts):
-        if not is_related:
-            raise DataError(f"rank {rank} has other arrays than rank 0; {advice}")
-    others = [rank for rank, (is_same, _) in enumerate(verdicts) if not is_same]
-    if others and comm.rank == 0:
+    own = comm.on_all(lambda: _hashes(data) if differs or comm.rank == 0 else None)
+    root = comm.broadcast_object(own)
+    is_same = not differs or (own is not None and root is not None and np.array_equal(own.all, root.all))
+    is_related = is_same or _has_same_origin(own, root)
+    if unrelated := votes.first(comm, not is_related and f"rank {comm.rank}"):
+        raise DataError(f"{unrelated} has other arrays than rank 0; {advice}")
+    other = votes.first(comm, not is_same and f"rank {comm.rank}")
+    if other and comm.rank == 0:
         print(
-            f"hpcai: warning: rank {others[0]} has rows that rank 0 lacks, as after a split without a seed, and only rank 0's "
+            f"hpcai: warning: {other} has rows that rank 0 lacks, as after a split without a seed, and only rank 0's "
             f"are used; {advice}",
             file=sys.stderr,
             flush=True,

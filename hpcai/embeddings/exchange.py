@@ -8,7 +8,7 @@ from math import prod
 
 import numpy as np
 
-from hpcai.comm import message
+from hpcai.comm import message, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
@@ -16,10 +16,10 @@ from hpcai.errors import UsageError
 
 def require_same(comm: Communicator, subject: str, value: object) -> None:
     """Raise UsageError on all ranks unless `value` has the same repr on all. Collective."""
-    first, *others = comm.allgather_object(repr(value))
-    for rank, theirs in enumerate(others, 1):
-        if theirs != first:
-            raise UsageError(f"expected the same {subject} on all ranks, got {first} on rank 0 and {theirs} on rank {rank}")
+    own = repr(value)
+    first = comm.broadcast_object(own)
+    if other := votes.first(comm, own != first and f"{own} on rank {comm.rank}"):
+        raise UsageError(f"expected the same {subject} on all ranks, got {first} on rank 0 and {other}")
 
 
 def exchange_rows(comm: Communicator, arrays: Sequence[Array], sent: Array, received: Array) -> list[Array]:

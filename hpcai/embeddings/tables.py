@@ -7,6 +7,7 @@ which runs the optimizer on these rows only. So the work of a step does not grow
 from __future__ import annotations
 
 import functools
+import operator
 import zlib
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -14,7 +15,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import numpy as np
 
-from hpcai.comm import job
+from hpcai.comm import job, votes
 from hpcai.core.arguments import number, require, whole
 from hpcai.core.memory import available
 from hpcai.core.text import did_you_mean, short_repr
@@ -198,13 +199,14 @@ class Embeddings:
     def _require_memory(self) -> None:
         copies = 1 + len(self._optimizer.init(np.zeros(1, self._dtype)))
         own = sum(int(np.diff(self._bounds[name])[self._comm.rank]) * width for name, (_, width) in self._shapes.items())
-        needed, free = sum(self._comm.split_by_node().allgather_object(own * copies * self._dtype.itemsize)), available()
-        for nbytes, limit in self._comm.allgather_object((needed, free)):
-            if nbytes > limit:
-                raise UsageError(
-                    f"expected tables that fit into a node's {limit:,} free bytes, got {nbytes:,} bytes with their optimizer "
-                    "state; use more nodes or smaller tables"
-                )
+        needed = self._comm.split_by_node().allreduce_object(own * copies * self._dtype.itemsize, operator.add)
+        free = available()
+        if shortage := votes.first(self._comm, (needed, free) if needed > free else None):
+            nbytes, limit = shortage
+            raise UsageError(
+                f"expected tables that fit into a node's {limit:,} free bytes, got {nbytes:,} bytes with their optimizer "
+                "state; use more nodes or smaller tables"
+            )
 
     def _new_shard(self, name: str, seed: int, std: float) -> TableShard:
         shape = self._shapes[name]
@@ -274,7 +276,7 @@ class Embeddings:
         sent = header[:, 1:].astype(np.int64)
         codes = self._comm.alltoall(header)[:, 0]
         if (codes == FAILED).any():
-            raise next(error for error in self._comm.allgather_object(failure) if error is not None)
+            raise self._comm.broadcast_object(failure, int(np.argmax(codes == FAILED)))  # type: ignore[misc]
         if (codes != codes[0]).any():
             rank = int(np.argmax(codes != codes[0]))
             first, other = ("lookup" if code == LOOKUP else f"update with lr={code}" for code in codes[[0, rank]])

@@ -23,9 +23,10 @@ CACHE_SHARE = 0.75
 def free_for_a_rank(mesh: Mesh) -> tuple[int, int]:
     """Return the bytes that the worst-off rank can take, and the number of ranks on its node. Collective."""
     shared = min([1 << 62, *filter(None, [memory.machine()]), *(free for _, free in memory.control_groups())])
-    color = mesh.world.transport.node_color()
-    ranks = max(mesh.world.allgather_object(color).count(color), launch().local_size)  # with those of other replicas
-    return min(mesh.world.allgather_object((max(0, min(shared // ranks, memory.limit() or shared)), ranks)))
+    world = mesh.world
+    on_node = world.layout.nodes[world.layout.node_of(world.rank)]
+    ranks = max(len(on_node), launch().local_size)  # with those of other replicas
+    return world.allreduce_object((max(0, min(shared // ranks, memory.limit() or shared)), ranks), min)
 
 
 def engine_bytes(identity: Mapping[str, Any], tokens: int, quantize: str) -> int:

@@ -22,6 +22,9 @@ from hpcai.inference.rows import CsvStyle
 from hpcai.predict.formats import OutputColumn, format_of, stream_from_files
 from hpcai.predict.tally import PredictedPart, pool_counts, tally_from_json, tally_to_json
 
+TEAM_REPLICAS = 16
+"""The most replicas that compete for a part. Each attempt is a request to the shared file system."""
+
 
 class StoredPart(NamedTuple):
     """A part in the folder. rows: their number. unseen, notes: see PredictedPart. pieces: (path, first byte, length) of each
@@ -62,8 +65,8 @@ def _file_identity(path: Path) -> tuple[int, int] | None:
 class FolderStore:
     """The PartStore of one output file."""
 
-    def __init__(self, output: Path, identity: Any, style: CsvStyle | None = None):
-        """identity: everything that determines the file's contents, as JSON.
+    def __init__(self, output: Path, identity: Any, style: CsvStyle | None = None, replica: int = 0, replicas: int = 1):
+        """identity: everything that determines the file's contents, as JSON. replica: this rank's, of `replicas`.
 
         Raises: UsageError for an unknown extension, and if `output` is a folder, device or pipe, which the file would replace.
         """
@@ -73,6 +76,8 @@ class FolderStore:
         self.old_identity = _file_identity(self.output)
         self.folder = self.output.with_name(f".{output.name}.{checksum(json.dumps(identity).encode())[:16]}")
         self.claims = self.folder
+        self._teams = -(-replicas // TEAM_REPLICAS)
+        self._team = replica % self._teams
 
     def begin(self) -> tuple[set[int], Path]:
         """Create the folder. Call this on one rank. Raises: OSError.
@@ -83,6 +88,10 @@ class FolderStore:
         (self.folder / "failed").unlink(missing_ok=True)
         self.claims = Path(tempfile.mkdtemp(prefix="taken-", dir=self.folder))
         return {int(path.name) for path in self.folder.iterdir() if path.name.isdigit()}, self.claims
+
+    def may_claim(self, number: int) -> bool:
+        """Return whether a part is one of this replica's team."""
+        return number % self._teams == self._team
 
     def claim(self, number: int) -> bool:
         """Claim a part unless another replica has claimed it; so a faster replica predicts more parts. Raises: OSError."""

@@ -94,7 +94,9 @@ def predictions(
     if output is None:
         return _predict_in_memory(work)
     identity = [restored.digest, work.data.identity, top, restored.mesh.sizes[1:]]
-    store = comm.on_all(lambda: FolderStore(Path(os.path.expanduser(output)), identity, work.data.style))
+    replicas = restored.mesh.dp
+    path = Path(os.path.expanduser(output))
+    store = comm.on_all(lambda: FolderStore(path, identity, work.data.style, replicas.rank, replicas.size))
     store.format.streams(work.empty_columns)  # refuses columns that the format cannot hold
     if isinstance(data, str) and store.output in [path.resolve() for path in data_files(data, data_dir)]:
         raise UsageError(f"--output {output} is the file of the data; give another name")

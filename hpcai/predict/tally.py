@@ -92,8 +92,11 @@ class PredictedPart(NamedTuple):
 class PartStore(Protocol):
     """Stores the predicted parts, and decides which replica predicts each part."""
 
+    def may_claim(self, number: int) -> bool:
+        """Return whether this replica is among those that may predict a part. All ranks of a replica get the same answer."""
+
     def claim(self, number: int) -> bool:
-        """Return whether the caller predicts this part. Each replica calls this once, and exactly one gets True."""
+        """Return whether the caller predicts this part. Of the replicas that may claim it, exactly one gets True."""
 
     @property
     def failed(self) -> bool:
@@ -114,9 +117,11 @@ class MemoryStore:
     def __init__(self, replica: int, replicas: int) -> None:
         self.parts, self.replica, self.replicas = list[PredictedPart](), replica, replicas
 
-    def claim(self, number: int) -> bool:
+    def may_claim(self, number: int) -> bool:
         """Return whether it is this replica's turn."""
         return number % self.replicas == self.replica
+
+    claim = may_claim
 
     def fail(self) -> None:
         """Do nothing: the other ranks learn of the failure when they have finished."""

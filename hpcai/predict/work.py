@@ -52,7 +52,7 @@ class PredictionJob:
         try:
             for number, read in enumerate(self.data.parts()):
                 count = number + 1
-                if number in done:
+                if number in done or not store.may_claim(number):
                     continue
                 failed = store.failed or failure is not None
                 states = self.replica.allgather_object((failed, self.replica.rank == 0 and not failed and store.claim(number)))

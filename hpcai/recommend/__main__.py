@@ -17,6 +17,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import Parser, argument, local_path, number, whole_number
 from hpcai.core.output import unfailing
 from hpcai.core.text import counted, duration, one_line
+from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.embeddings.tables import Embeddings
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.optim.optimizers import adam
@@ -134,8 +135,8 @@ def _source(comm: Communicator, options: argparse.Namespace) -> ClickSource:
         return clicks.generated(options.users or USERS, options.items or ITEMS, options.seed)
     if options.users or options.items:
         raise UsageError("--users, --items: expected generated clicks, got --data, which has its own users and items")
-    sharing = comm.split_by_node().size
-    return clicks.rated(comm.on_root(lambda: clicks.read_ratings(Path(options.data), sharing)), options.seed)
+    ratings = CommunicatorRanks(comm).share(lambda: clicks.indexed(clicks.read_ratings(Path(options.data)), options.seed))
+    return clicks.rated(ratings, options.seed)
 
 
 def _row_of_user(source: ClickSource, user: int) -> int:

@@ -16,7 +16,7 @@ import numpy as np
 from hpcai.core.memory import available
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array
-from hpcai.data import files
+from hpcai.data import files, sharding
 from hpcai.errors import DataError
 from hpcai.ops.random import generator
 
@@ -34,7 +34,7 @@ RATINGS = ("ratings.csv", "ratings.dat", "u.data")
 RECORD = np.dtype([("user", "i8"), ("item", "i8"), ("rating", "f4")])
 
 READING_COST = 10
-"""The bytes of memory that a rank may need for a byte of the ratings."""
+"""The bytes of memory that rank 0 may need for a byte of the ratings."""
 
 
 class Clicks(NamedTuple):
@@ -98,13 +98,13 @@ def _uniform(keys: Array, numbers: Array, dtype: type) -> Array:
     return (bits.view(dtype) + 0.5) / 2.0 ** (8 * np.dtype(dtype).itemsize)
 
 
-def read_ratings(path: Path, ranks_per_node: int) -> Array:
+def read_ratings(path: Path) -> Array:
     """Return the (user, item, rating) records of a MovieLens file or folder. Raises: DataError."""
     if path.is_dir():
         folder, path = path, files.first_existing([path / name for name in RATINGS]) or path
         if path == folder:
             raise DataError(f"expected one of {', '.join(RATINGS)} in {folder}, got none of them; give the file of ratings")
-    raw = files.read_bytes(path, available() // READING_COST // ranks_per_node)
+    raw = files.read_bytes(path, available() // READING_COST)
     raw = raw.removeprefix(codecs.BOM_UTF8).replace(b"::", b",").replace(b"\t", b",")
     header_lines = int(raw[:2].lstrip(b'"')[:1].isalpha())
     try:
@@ -119,8 +119,21 @@ def read_ratings(path: Path, ranks_per_node: int) -> Array:
     return ratings
 
 
-def rated(ratings: Array, seed: int) -> ClickSource:
-    """Return ratings as clicks. A random tenth is for testing, and each epoch has an order of its own. Raises: DataError."""
+class IndexedRatings(NamedTuple):
+    """Ratings as clicks, in arrays that ranks can share.
+
+    names: by table, the name of each row. train, test: the numbers of the clicks for each. crc: of the records.
+    """
+
+    clicks: Clicks
+    names: dict[str, Array]
+    train: Array
+    test: Array
+    crc: int
+
+
+def indexed(ratings: Array, seed: int) -> IndexedRatings:
+    """Return ratings with numbered users and items, and a random tenth for testing. Raises: DataError."""
     names, ids, clicked = {}, {}, ratings["rating"] >= LIKED
     for table in ("user", "item"):
         names[table], ids[table] = np.unique(ratings[table], return_inverse=True)
@@ -130,24 +143,31 @@ def rated(ratings: Array, seed: int) -> ClickSource:
             f"expected ratings both below and from {LIKED} stars in the tenth for testing, got {liked:,} of {len(test):,} from "
             f"{LIKED} stars; give more ratings"
         )
+    return IndexedRatings(Clicks(ids, clicked), names, train, test, zlib.crc32(ratings.view(np.uint8).data))
+
+
+def rated(ratings: IndexedRatings, seed: int) -> ClickSource:
+    """Return the source of these clicks. Each epoch has an order of its own."""
+    clicks, names, train, test, crc = ratings
+    ids = clicks.ids
+    clicked = clicks.clicked
 
     def at(rows: Array) -> Clicks:
         return Clicks({table: column[rows] for table, column in ids.items()}, clicked[rows])
 
     @functools.lru_cache(1)
     def order(epoch: int) -> Array:
-        return generator(seed, 1 + epoch).permutation(train)
+        return sharding.shuffled(len(train), seed, 1 + epoch)
 
     def samples(numbers: Array) -> Clicks:
         epochs, rows = np.divmod(numbers, len(train))
         for epoch in np.unique(epochs).tolist():
-            rows[epochs == epoch] = order(epoch)[rows[epochs == epoch]]
+            rows[epochs == epoch] = train[order(epoch)[rows[epochs == epoch]]]
         return at(rows)
 
     rows = {table: len(names[table]) for table in names}
     description = (
-        f"{counted(len(ratings), 'rating')} of {counted(rows['user'], 'user')} on {counted(rows['item'], 'item')} "
-        f"(CRC {zlib.crc32(ratings.view(np.uint8).data):08x})"
+        f"{counted(len(clicked), 'rating')} of {counted(rows['user'], 'user')} on {counted(rows['item'], 'item')} (CRC {crc:08x})"
     )
     return ClickSource(
         description,

@@ -73,6 +73,6 @@ def best_items(tables: Embeddings, user: int, known: Array, count: int, comm: Co
     logit, items = logits(tables.lookup({"user": [user]})["user"], rows), np.arange(own.start, own.stop)
     order = np.argsort(-logit, kind="stable")
     best = order[~np.isin(items[order], known)][:count]
-    candidates = comm.allgather_object(list(zip((-logit[best]).tolist(), items[best].tolist(), strict=True)))
-    overall = sorted(pair for pairs in candidates for pair in pairs)[:count]
+    candidates = list(zip((-logit[best]).tolist(), items[best].tolist(), strict=True))
+    overall = comm.allreduce_object(candidates, lambda first, second: sorted(first + second)[:count])
     return [(item, float(probabilities(np.array(-negated)))) for negated, item in overall]

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import job
+from hpcai.comm import job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import require, whole
 from hpcai.core.text import counted, one_line, short_repr
@@ -53,9 +53,8 @@ class Environments(gymnasium.vector.VectorEnv):
         self.spread_over(comm)
         first = self.envs[0]
         kinds = [(self.num_envs, env.observation_space, env.action_space) for env in self.envs]
-        differing = [kind for kind in kinds if kind != kinds[0]][:1]
-        reference, *others = (kind for part in comm.allgather_object([kinds[0], *differing]) for kind in part)
-        if other := next((kind for kind in others if kind != reference), None):
+        reference = comm.broadcast_object(kinds[0])
+        if other := votes.first(comm, next((kind for kind in kinds if kind != reference), None)):
             raise UsageError(f"expected the same count and spaces for all environments and ranks, got {reference} and {other}")
         self.single_observation_space, self.single_action_space = first.observation_space, first.action_space
         self.observation_space = gymnasium.vector.utils.batch_space(first.observation_space, self.num_envs)

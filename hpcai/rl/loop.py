@@ -14,7 +14,7 @@ import numpy as np
 from hpcai.checkpoint import storage
 from hpcai.checkpoint.format import Checkpoint
 from hpcai.checkpoint.retention import Retention
-from hpcai.comm import deadlines, job
+from hpcai.comm import deadlines, job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership, all_or_none, run_and_agree
 from hpcai.comm.watchdog import timeouts
@@ -128,11 +128,13 @@ def _require_same(comm: Communicator, values: dict[str, Any], agent: Agent) -> N
     own["networks"] = str([slot[:2] for slot in agent.layout.slots])
     own["layers"] = str([network.kinds for network in agent.networks.values()])
     own["buffers and frozen parameters"] = str({name: array.size for name, array in agent.fixed_arrays().items()})
-    first, *others = comm.allgather_object(own)
-    for rank, theirs in enumerate(others, 1):
-        for name in (name for name in first if first[name] != theirs.get(name)):
-            shown = f"{short_repr(first[name])} on rank 0 and {short_repr(theirs.get(name))} on rank {rank}"
-            raise UsageError(f"{name}: expected the same on all ranks, got {shown}")
+    first = comm.broadcast_object(own)
+    problem = ""
+    if name := next((name for name in first if first[name] != own.get(name)), None):
+        shown = f"{short_repr(first[name])} on rank 0 and {short_repr(own.get(name))} on rank {comm.rank}"
+        problem = f"{name}: expected the same on all ranks, got {shown}"
+    if first_problem := votes.first(comm, problem):
+        raise UsageError(first_problem)
 
 
 def _take_from_root(comm: Communicator, agent: Agent) -> None:
@@ -212,10 +214,9 @@ class _Loop:
 
         def regroup() -> Checkpoint:
             comm = Communicator(membership.world)
-            reached = comm.allgather_object(snapshots[0].meta["reinforcement"]["steps"])
+            reached = votes.distinct(comm, snapshots[0].meta["reinforcement"]["steps"])
             self.envs.spread_over(comm)
-            source = reached.index(max(reached))
-            return comm.allgather_object(snapshots[0] if comm.rank == source else None)[source]  # type: ignore[return-value]
+            return comm.broadcast_object(snapshots[0], reached[max(reached)])
 
         before, outcome = self.envs.comm.size, None
         with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, UsageError
@@ -163,7 +164,7 @@ def _load_newer(
             problem = "it has another model; start the server again for that"
     except (HpcaiError, OSError) as error:
         problem = one_line(error)
-    problem = next(filter(None, comm.allgather_object(problem)), "")
+    problem = votes.first(comm, problem) or ""
     mailbox.rejected_path = path if problem else ""
     mailbox.beat()
     if not problem:

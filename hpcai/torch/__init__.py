@@ -26,7 +26,7 @@ if not TYPE_CHECKING:
     def __getattr__(name: str) -> Any:
         if name != "data":
             return released.old_attribute(__name__, name)
-        import hpcai.torch.data  # here, since it imports Arrow
+        import hpcai.torch.data  # here, since it imports the loader
 
         return hpcai.torch.data
 

@@ -15,7 +15,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from hpcai.comm import job
+from hpcai.comm import job, votes
 from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
@@ -106,7 +106,7 @@ def _prepare(world: Communicator, options: argparse.Namespace) -> None:
         world.on_all(options.program.check)
     if options.compress is not None:
         by_name(options.compress, world.size)
-    if options.cuda_as_cpu and any(world.allgather_object(backends.has_gpu())):
+    if options.cuda_as_cpu and votes.any_true(world, backends.has_gpu()):
         raise UsageError(
             "--cuda-as-cpu expected nodes without a GPU, but PyTorch finds one: set CUDA_VISIBLE_DEVICES= to hide it"
         )

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.torch import start
@@ -41,7 +42,7 @@ def run(world: Communicator) -> None:
     show = functools.partial(print, flush=True) if world.rank == 0 else lambda text: None
     show(f"{'your nodes':<28}{'gloo':>12}{'hpcai':>12}{'gloo / hpcai':>15}")
     for name, calls in _rows(dist.new_group(backend="gloo")):
-        if not all(world.allgather_object(torch.allclose(*(call() for call in calls), rtol=1e-4, atol=1e-6))):
+        if not votes.all_true(world, torch.allclose(*(call() for call in calls), rtol=1e-4, atol=1e-6)):
             raise HpcaiError(f"{name}: the results of Gloo and hpcai differ; run python -m hpcai.doctor on these ranks")
         gloo_s, hpcai_s = _alternate(calls)
         ratio = statistics.median(theirs / ours for theirs, ours in zip(gloo_s, hpcai_s, strict=True))
@@ -112,4 +113,4 @@ def _block(call: Call, count: int) -> float:
     for _ in range(count):
         call()
     seconds = (time.perf_counter() - began) / count
-    return max(start.all_ranks().allgather_object(seconds))
+    return start.all_ranks().allreduce_object(seconds, max)

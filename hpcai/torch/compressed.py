@@ -93,12 +93,17 @@ class ParameterReducers:
         Collective.
 
         Cost: as many elements as all ranks' gradients have together; with compression by node, as one gradient for each node.
+        The ranks of a node share them, so do not change the tensors in place.
         """
+        from hpcai.data.loading.ranks import CommunicatorRanks  # here, since a start needs none of hpcai.data
+
         comm = self._enter()
-        saved = dict(self._loaded)
+        gathered = {}
         for name, (_, state) in sorted(self._reducers.items()):
-            saved[name] = comm.allgather_object(to_state_dict(state, trim=has_two_levels(comm.layout)))
-        return saved
+            own = to_state_dict(state, trim=has_two_levels(comm.layout))
+            gathered[name] = comm.gather_object(_with_leaves(own, torch.Tensor, torch.Tensor.numpy))
+        shared = CommunicatorRanks(comm).share(lambda: gathered)
+        return {**self._loaded, **_with_leaves(shared, np.ndarray, _as_tensor)}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Continue with the residuals from `state_dict`. On another number of ranks each rank starts with their mean.
@@ -108,6 +113,20 @@ class ParameterReducers:
         if unknown := sorted(set(saved) - set(self._names.values())):
             raise CheckpointError(f"the saved residuals belong to {unknown[0]!r}, which the model does not have")
         self._loaded, self._reducers = dict(saved), {}
+
+
+def _with_leaves(tree: Any, kind: type, convert: Callable[[Any], Any]) -> Any:
+    """Return nested dictionaries, lists and tuples with their values of this kind converted."""
+    if isinstance(tree, dict):
+        return {name: _with_leaves(child, kind, convert) for name, child in tree.items()}
+    if isinstance(tree, list | tuple):
+        return type(tree)(_with_leaves(child, kind, convert) for child in tree)
+    return convert(tree) if isinstance(tree, kind) else tree
+
+
+def _as_tensor(array: Array) -> torch.Tensor:
+    """Return a tensor without a copy. An empty array has the address of the next one, which torch.save may refuse."""
+    return torch.from_numpy(array if array.size else array.copy())
 
 
 def _take_over_levels(comm: Communicator) -> None:

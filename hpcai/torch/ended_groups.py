@@ -37,12 +37,19 @@ def add(name: str, transport: Any, balance: int) -> None:
 
 def free_empty(world: Communicator) -> None:
     """Free the communicators without unreceived messages, and give up the others for good. Collective."""
-    unreceived = collections.Counter[Any]()
-    for balances in world.allgather_object([(group.key, group.balance) for group in _kept]):
-        for key, balance in balances:
-            unreceived[key] += balance
+    balances = collections.Counter[Any]()
+    for group in _kept:
+        balances[group.key] += group.balance
+    unreceived = world.allreduce_object(balances, _added)
     while _kept:
         group = _kept.popleft()
         is_encrypted = group.transport.route is not None  # a route's context is never used again
         if is_encrypted or unreceived[group.key] <= 0:
             group.transport.free()
+
+
+def _added(first: collections.Counter[Any], second: collections.Counter[Any]) -> collections.Counter[Any]:
+    """Return the sums by key. Counter's + would drop the negative ones."""
+    total = first.copy()
+    total.update(second)
+    return total

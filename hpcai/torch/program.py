@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import builtins
-import collections
 import functools
 import importlib.util
 import inspect
@@ -128,15 +127,15 @@ def _finds_module(name: str) -> bool:
 
 def set_variables(world: Communicator) -> None:
     """Set the variables that torchrun sets. Collective."""
-    node = world.split_by_node()
-    firsts = world.allgather_object(node.allgather_object(world.rank)[0])
-    nodes = sorted(set(firsts))
+    layout = world.layout
+    node, local_rank = layout.locate(world.rank)
+    local_size = len(layout.nodes[node])
     address = start.own_address(world)
     address, port = world.on_root(lambda: (address, _free_port(address)))
     variables = {
-        **dict(zip(start.RANK_VARIABLES, (world.rank, world.size, node.rank, node.size), strict=True)),
-        "GROUP_RANK": nodes.index(firsts[world.rank]),
-        "GROUP_WORLD_SIZE": len(nodes),
+        **dict(zip(start.RANK_VARIABLES, (world.rank, world.size, local_rank, local_size), strict=True)),
+        "GROUP_RANK": node,
+        "GROUP_WORLD_SIZE": len(layout.nodes),
         "ROLE_RANK": world.rank,
         "ROLE_WORLD_SIZE": world.size,
         "MASTER_ADDR": address,
@@ -150,10 +149,10 @@ def set_variables(world: Communicator) -> None:
     os.environ.update({name: str(setting) for name, setting in variables.items()})
     for name, setting in TORCHRUN_DEFAULTS.items():
         os.environ.setdefault(name, setting)
-    if not backends.has_gpu() and len(set(collections.Counter(firsts).values())) == 1:
+    if not backends.has_gpu() and layout.smallest == layout.largest:
         # The defaults of Lightning's Trainer, which otherwise takes one CPU device, so that each rank trains alone.
-        os.environ.setdefault("PL_TRAINER_DEVICES", str(node.size))
-        os.environ.setdefault("PL_TRAINER_NUM_NODES", str(len(nodes)))
+        os.environ.setdefault("PL_TRAINER_DEVICES", str(local_size))
+        os.environ.setdefault("PL_TRAINER_NUM_NODES", str(len(layout.nodes)))
 
 
 def _free_port(address: str) -> int:

@@ -259,7 +259,7 @@ def _is_importing_main() -> bool:
 def _exchange(team: Communicator, order: ParentOrder | None) -> ParentOrder:
     """Return the parent's order, however long the parent takes. Collective."""
     with waits_limited(entered(team), ENDLESS_S):
-        sent = team.allgather_object(order)[0]
+        sent = team.broadcast_object(order)
     assert sent is not None
     return sent
 
@@ -276,8 +276,8 @@ def _receive(team: Communicator) -> bytes:
 
 
 def _broadcast(team: Communicator, pickled: bytes) -> bytes:
-    """Return the parent's pickle, which may be too long for allgather_object. Collective."""
-    size = team.allgather_object(len(pickled))[0]
+    """Return the parent's pickle, which may be too long for broadcast_object. Collective."""
+    size = team.broadcast_object(len(pickled))
     return team.broadcast(np.frombuffer(bytearray(pickled or size), np.uint8)).tobytes()
 
 
@@ -314,7 +314,11 @@ def _join(world: Communicator, failure: WorkerFailure | None) -> WorkerFailure |
             raise failure.exception() from None
         if dist.is_initialized():
             dist.destroy_process_group()
-        return min(filter(None, world.allgather_object(failure)), default=None)
+        return world.allreduce_object(failure, _earlier)
+
+
+def _earlier(first: WorkerFailure | None, second: WorkerFailure | None) -> WorkerFailure | None:
+    return min(filter(None, (first, second)), default=None)
 
 
 def _have_all_left(world: Communicator) -> bool:

@@ -8,6 +8,7 @@ import atexit
 import ctypes
 import functools
 import os
+import resource
 import socket
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -18,7 +19,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.distributed.rendezvous import _env_rendezvous_handler, _query_to_dict, _rendezvous_handlers
 
-from hpcai.comm import job
+from hpcai.comm import job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
@@ -34,6 +35,9 @@ RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 """The variables from which PyTorch programs read their rank and the number of ranks."""
 
 TAGS = 1 << 15
+
+STORE_FILES = 8
+"""The descriptors that PyTorch's store takes besides those of its connections."""
 
 _exported: list[bool] = []
 """Not empty if `register` has set RANK_VARIABLES."""
@@ -172,10 +176,15 @@ def has_mpi_order(rank: int, world: Communicator) -> bool:
 
     Raises: LaunchError if the ranks' numbers are no permutation of MPI's.
     """
-    ranks = world.allgather_object(rank)
-    if sorted(ranks) != list(range(world.size)):
+    if votes.all_true(world, rank == world.rank):
+        return True
+    if not world.on_root(functools.partial(_is_permutation, world.gather_object(rank) or [])):
         _require_same_rank(rank, world.size, world)
-    return ranks == list(range(world.size))
+    return False
+
+
+def _is_permutation(ranks: list[int]) -> bool:
+    return sorted(ranks) == list(range(len(ranks)))
 
 
 def _rendezvous(url: str, timeout: timedelta = dist.default_pg_timeout, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
@@ -231,18 +240,34 @@ def rendezvous_by_mpi(url: str, timeout: timedelta) -> tuple[Any, int, int]:
 
 def own_address(world: Communicator) -> str:
     """Return the address at which the other ranks reach this rank: loopback if all ranks are on one host. Collective."""
-    hosts = world.allgather_object(host.boot_id())
-    return "127.0.0.1" if len(set(hosts)) == 1 else (host.ipv4_addresses() or [socket.gethostname()])[0]
+    hosts = votes.distinct(world, host.boot_id())
+    return "127.0.0.1" if len(hosts) == 1 else (host.ipv4_addresses() or [socket.gethostname()])[0]
+
+
+def _allow_connections(ranks: int) -> None:
+    """Raise this process's limit of open files, since the store takes one for each rank. Raises: LaunchError if it is too low."""
+    needed = len(os.listdir("/proc/self/fd")) + ranks + STORE_FILES
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if needed > hard:
+        error = LaunchError(
+            f"expected a limit of at least {needed:,} open files on rank 0, whose PyTorch store has a connection to each rank, "
+            f"got {hard:,}; raise the hard limit (ulimit -Hn), or start fewer ranks"
+        )
+        error.everywhere = True
+        raise error
+    if soft < 2 * needed:  # the program needs files too
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft + needed, hard), hard))
 
 
 def _store(world: Communicator, timeout: timedelta) -> Any:
     """Return a store that rank 0 serves. If all ranks are on one host, it listens only on loopback."""
+    world.on_root(lambda: _allow_connections(world.size))
     address, endpoint, server = own_address(world), ("", 0), None
     if world.rank == 0:
-        listener = socket.create_server((address, 0))
+        listener = socket.create_server((address, 0), backlog=max(world.size, socket.SOMAXCONN))
         endpoint = listener.getsockname()[:2]
         server = dist.TCPStore(*endpoint, world.size, True, timeout, False, master_listen_fd=listener.detach(), use_libuv=False)
-    address, port = world.allgather_object(endpoint)[0]
+    address, port = world.broadcast_object(endpoint)
     store = server or dist.TCPStore(address, port, world.size, False, timeout, False, use_libuv=False)
     world.barrier()  # otherwise rank 0 might finish and close its store before the other ranks have connected
     return store

@@ -49,7 +49,8 @@ def apply(world: Communicator, node: int, asked: int) -> ThreadPlan:
     variable = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
     asked = asked or (int(variable) if variable.isdecimal() else 0)
     cpus = _own_cpus()
-    planned = plan(world.allgather_object(RankCores(node, cpus, _physical_cores(cpus), _node_cpus(), asked)))
+    ranks = world.gather_object(RankCores(node, cpus, _physical_cores(cpus), _node_cpus(), asked))
+    planned = world.on_root(lambda: plan(ranks or ()))
     os.environ["OMP_NUM_THREADS"] = str(planned.threads[world.rank])
     torch.set_num_threads(planned.threads[world.rank])
     return planned

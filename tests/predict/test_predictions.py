@@ -388,3 +388,10 @@ def test_scores_that_are_not_finite_raise(tmp_path, monkeypatch):
     monkeypatch.setattr("hpcai.inference.predictor.gather_columns", lambda tp, y: y * np.nan)
     with pytest.raises(NonFiniteError, match="has scores that are not finite"):
         hpcai.predictions(path, np.zeros((3, 2)))
+
+
+@pytest.mark.parametrize("replicas, fewest, most", [(1, 1, 1), (16, 16, 16), (17, 8, 9), (100, 14, 15)])
+def test_a_few_replicas_compete_for_each_part(tmp_path, replicas, fewest, most):
+    stores = [parts.FolderStore(tmp_path / "a.csv", "x", None, replica, replicas) for replica in range(replicas)]
+    competitors = [sum(store.may_claim(number) for store in stores) for number in range(40)]
+    assert (min(competitors), max(competitors)) == (fewest, most)

@@ -108,7 +108,7 @@ def test_movielens_files_give_unrated_items_that_the_user_likes(name, separator,
 
 
 def test_an_epoch_has_each_rating_once_and_no_test_rating():
-    source = clicks.rated(np.array([(user, 0, 3 + user % 2) for user in range(200)], clicks.RECORD), 0)
+    source = clicks.rated(clicks.indexed(np.array([(user, 0, 3 + user % 2) for user in range(200)], clicks.RECORD), 0), 0)
     first, second = source.train(np.arange(360)).ids["user"].reshape(2, 180).tolist()
     assert first != second
     assert sorted(first) == sorted(second)

@@ -19,6 +19,6 @@ def test_only_a_communicator_with_unreceived_messages_stays(monkeypatch):
         ended_groups.add(name, transport, balance=1)
     assert freed == ["oldest"]
 
-    of_other_rank = [(("received", (0, 1)), -1), (("unreceived", (0, 1)), 0)]
-    ended_groups.free_empty(SimpleNamespace(allgather_object=lambda own: [own, of_other_rank]))
+    of_other_rank = collections.Counter({("received", (0, 1)): -1, ("unreceived", (0, 1)): 0})
+    ended_groups.free_empty(SimpleNamespace(allreduce_object=lambda own, combine: combine(of_other_rank, own)))
     assert freed == ["oldest", "received"]

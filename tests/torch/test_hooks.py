@@ -201,3 +201,18 @@ def test_a_saved_residual_of_another_size_or_kind_is_refused():
     for saved in (chunk | {"size": 5}, torch.zeros(5), 7):
         with pytest.raises(CheckpointError):
             compressed.from_state_dicts(initial, [saved], 0, 1)
+
+
+def test_the_ranks_of_a_node_share_the_tensors_of_a_state_dict():
+    weight = torch.zeros(200_000)
+
+    def program(comm):
+        reducers = compressed.ParameterReducers(lambda: comm, {weight: "w"}, compressed.by_name("int8", comm.size), 1)
+        reducers.reduce(np.random.default_rng(comm.rank).standard_normal(len(weight), np.float32), [weight])
+        return reducers.state_dict()["w"][0]["memory"]["values"]
+
+    residuals = on_nodes("abab", program)
+    assert residuals[0].any()
+    assert all(torch.equal(residual, residuals[0]) for residual in residuals)
+    residuals[0][0] = 99
+    assert [float(residual[0]) == 99 for residual in residuals] == [True, False, True, False]

@@ -149,3 +149,16 @@ def test_ranks_may_be_numbered_in_any_order_but_each_once():
     assert threads.run(2, lambda comm: start.has_mpi_order(1 - comm.rank, comm)) == [False, False]
     with pytest.raises(LaunchError, match=r"for rank 0 of 2 .* for MPI it is rank 1 of 2"):
         threads.run(2, lambda comm: start.has_mpi_order(0, comm))
+
+
+def test_rank_0_raises_its_limit_of_open_files_for_the_store_or_refuses(monkeypatch):
+    limits = [(1024, 20_000)]
+    monkeypatch.setattr(start.resource, "getrlimit", lambda kind: limits[-1])
+    monkeypatch.setattr(start.resource, "setrlimit", lambda kind, limit: limits.append(limit))
+    monkeypatch.setattr(start.os, "listdir", lambda folder: ["open"] * 92)
+    start._allow_connections(16)
+    start._allow_connections(2048)
+    start._allow_connections(19_900)
+    assert limits == [(1024, 20_000), (3172, 20_000), (20_000, 20_000)]
+    with pytest.raises(LaunchError, match=r"at least 20,001 open files on rank 0, .* got 20,000"):
+        start._allow_connections(19_901)

@@ -99,7 +99,7 @@ class LoaderRanks:
         return self.on_all(work if self.rank == 0 else lambda: None)
 
     def share(self, work: Callable[[], T]) -> T:
-        """As `on_root`, but each node holds one copy of the result's contiguous arrays, which are read-only."""
+        """As `on_root`, but each node holds one copy of the result's contiguous arrays, so nobody may write to them."""
         if self.size == 1:
             return work()
         packed = self._on_root_alone(lambda: _pack(work()))
@@ -110,7 +110,6 @@ class LoaderRanks:
         content = described.content
         if content is None:
             content = _broadcast_bytes_to_nodes(self, packed and packed.content, described.nbytes)
-        content.flags.writeable = False
         result: T = pickle.loads(described.head, buffers=[content[start:stop] for start, stop in described.spans])
         return result
 

@@ -57,5 +57,5 @@ class ShardList:
 
 def _unpack(variants: Variants, content: Array, offsets: Array, number: int) -> FileShard:
     shard: FileShard
-    variant, shard = pickle.loads(content[offsets[number] : offsets[number + 1]])  # `of` made these bytes, not a file
+    variant, shard = pickle.loads(content[offsets[number] : offsets[number + 1]].data)  # `of` made these bytes, not a file
     return shard._replace(columns=variants[variant])

@@ -81,7 +81,7 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
             found |= decoder.decode(Share(part, ids[start : start + step], 0), 0, 0).broken
         return found
 
-    broken = dict(sorted(item for found in survey(index, ranks, check, operator.or_, {}) for item in found.items()))
+    broken = dict(sorted(item for found in survey(index, ranks, check, operator.or_, dict[int, Broken]()) for item in found.items()))
     firsts = np.array([*broken], np.int64)
     return [*broken.values()], ranges(firsts, firsts + np.array([part.samples for part in broken.values()], np.int64))
 

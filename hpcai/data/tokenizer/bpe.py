@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import local_path, require_file, whole_number
 from hpcai.core.files import replacing
@@ -181,7 +182,7 @@ def _complete(comm: Communicator, steps: Iterator[T]) -> list[T]:
                 return False
         return True
 
-    while not all(comm.allgather_object(comm.on_all(work_until_meeting))):
+    while not votes.all_true(comm, comm.on_all(work_until_meeting)):
         pass
     return results
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.comm import job
+from hpcai.comm import job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.errors import UsageError
@@ -89,9 +89,6 @@ global_process_set = ProcessSet()
 
 _sets: dict[int, ProcessSet] = {}
 
-_nodes: list[tuple[int, ...]] = []
-"""For each rank, the ranks of its node."""
-
 
 def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = None) -> None:
     """Start MPI if it is not running. Collective. HOROVOD_TIMELINE names a file for `start_timeline`.
@@ -103,7 +100,6 @@ def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = Non
     if not is_initialized():
         world = _chosen(comm)
         world.on_root(_timeline_of_environment)
-        _nodes[:] = world.allgather_object(tuple(world.split_by_node().allgather_object(world.rank)))
         global_process_set.ranks = None
         global_process_set._begin(world, 0)
         _sets[0] = global_process_set
@@ -163,8 +159,9 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     if added.mpi_comm is not None:
         return _add_communicators(added, world)
     number = max(_sets) + 1
-    by_rank = world.allgather_object(added.ranks)
-    if any(ranks != by_rank[0] for ranks in by_rank) or any(existing.ranks == added.ranks for existing in _sets.values()):
+    differ = votes.any_true(world, added.ranks != world.broadcast_object(added.ranks))
+    if differ or any(existing.ranks == added.ranks for existing in _sets.values()):
+        by_rank = world.allgather_object(added.ranks)
         raise HorovodArgumentError(f"add_process_set expected the same new ranks on all ranks, got {by_rank}")
     added._begin(world, number)
     _sets[number] = added
@@ -177,7 +174,7 @@ def _add_communicators(own: ProcessSet, world: Communicator) -> ProcessSet:
     A rank with MPI.COMM_NULL gets the first of these sets, to which it does not belong. Raises: HorovodArgumentError.
     """
     own_ranks = sorted(own.mpi_comm.allgather(world.rank)) if own.mpi_comm else []
-    all_ranks = sorted({tuple(ranks) for ranks in world.allgather_object(own_ranks) if ranks})
+    all_ranks = sorted(filter(None, votes.distinct(world, tuple(own_ranks))))
     if not all_ranks:
         raise HorovodArgumentError("a process set expected a communicator on at least one rank, got MPI.COMM_NULL on all")
     own.ranks = own_ranks or list(all_ranks[0])
@@ -220,12 +217,13 @@ def rank() -> int:
 
 def local_size() -> int:
     """Return the number of ranks on this node."""
-    return len(_nodes[rank()])
+    layout = _world().layout
+    return len(layout.nodes[layout.node_of(rank())])
 
 
 def local_rank() -> int:
     """Return this rank's number on its node."""
-    return _nodes[rank()].index(rank())
+    return _world().layout.locate(rank())[1]
 
 
 def cross_size() -> int:
@@ -240,7 +238,8 @@ def cross_rank() -> int:
 
 def is_homogeneous() -> bool:
     """Return whether all nodes have the same number of ranks."""
-    return len({len(ranks) for ranks in _nodes}) == 1
+    layout = _world().layout
+    return layout.smallest == layout.largest
 
 
 def _world() -> Communicator:
@@ -249,4 +248,5 @@ def _world() -> Communicator:
 
 def _cross_ranks() -> list[int]:
     """Return the ranks that have the same `local_rank` as this rank."""
-    return [ranks[local_rank()] for ranks in sorted(set(_nodes)) if len(ranks) > local_rank()]
+    own = local_rank()
+    return [ranks[own] for ranks in _world().layout.nodes if len(ranks) > own]

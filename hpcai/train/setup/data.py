@@ -15,11 +15,12 @@ import numpy as np
 
 from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.pretrained import hub
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.data import arrays, augment, chat, conversations, older, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents, as_checkpoint_read, changed, contents, with_checkpoint_scale
-from hpcai.data.loading.ranks import broadcast_to_nodes
+from hpcai.data.loading.ranks import SHARED_BYTES, broadcast_to_nodes
 from hpcai.data.options import DataOptions
 from hpcai.data.text import BYTES, FILE, Tokens, of_file
 from hpcai.data.tokenizer import folder as tokenizer_folder
@@ -36,9 +37,6 @@ from hpcai.train.options.options import SMALL_TABLE, Options, flag
 from hpcai.train.private import data as private_data
 from hpcai.train.reporting import curve
 from hpcai.train.setup import data_files, fine_tuning, small_table
-
-SHARED_BYTES = 1 << 23
-"""The least size of an array of which the ranks of a node hold one copy."""
 
 MAX_RUN_DAYS = 7
 """For a checkpoint that lacks the date which its chat template wrote, this many days before the checkpoint are tried."""
@@ -245,13 +243,11 @@ def chat_template(options: Options) -> chat.ChatTemplate | None:
     return conversations.plain_template(tokens.decode(tokens.begin), tokens.decode(ends[:1]))
 
 
-def broadcast_dataset(
-    comm: Communicator, load: Callable[[], Dataset], elsewhere: Callable[[], Dataset] | None = None, shared: bool = False
-) -> Dataset:
+def broadcast_dataset(comm: Communicator, load: Callable[[], Dataset], elsewhere: Callable[[], Dataset] | None = None) -> Dataset:
     """Load the data set on rank 0 and broadcast it, so that one process reads the files and all ranks raise the same error.
 
     Collective. Objects that produce samples are not sent: every other rank makes its own by calling `elsewhere`, by default
-    `load`. shared: whether the ranks of a node hold one copy of large arrays.
+    `load`. The ranks of a node hold one copy of large arrays.
     """
     loaded: list[Dataset] = []
 
@@ -265,7 +261,7 @@ def broadcast_dataset(
     received: dict[str, Any] = {}
     for name, (shape, dtype) in _arrays(described).items():
         array = np.require(_arrays(loaded[0])[name], requirements=["C", "W"]) if loaded else None
-        if shared and comm.size > 1 and math.prod(shape) * dtype.itemsize >= SHARED_BYTES:
+        if comm.size > 1 and math.prod(shape) * dtype.itemsize >= SHARED_BYTES:
             received[name] = broadcast_to_nodes(comm, array, shape, dtype)
         else:
             received[name] = comm.broadcast(np.empty(shape, dtype) if array is None else array)
@@ -283,17 +279,15 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
         samples = load().samples
     except Exception as error:
         failure = error
-    failures = comm.allgather_object(None if failure is None else f"{type(failure).__name__}: {failure}")
+    first_failure = votes.first(comm, None if failure is None else f"{type(failure).__name__}: {failure}")
     if failure is not None:
         raise failure
-    if first := next((message for message in failures if message), None):
-        raise DataError(f"another rank could not make the data: {first}")
-    lengths = comm.allgather_object([len(part) for part in samples or ()])
-    for rank, rank_lengths in enumerate(lengths):
-        if rank_lengths != lengths[0]:
-            raise DataError(
-                f"the data objects of rank 0 have lengths {lengths[0]}, but on rank {rank} {rank_lengths}; lengths must be equal"
-            )
+    if first_failure:
+        raise DataError(f"another rank could not make the data: {first_failure}")
+    lengths = [len(part) for part in samples or ()]
+    of_root = comm.broadcast_object(lengths)
+    if other := votes.first(comm, lengths != of_root and f"rank {comm.rank} {lengths}"):
+        raise DataError(f"the data objects of rank 0 have lengths {of_root}, but on {other}; lengths must be equal")
     return samples
 
 
@@ -320,8 +314,7 @@ def _load_checked(options: Options, comm: Communicator, ranks: int) -> tuple[Opt
     if dataset := data_files.dataset(options, comm, lambda: tokens_of(options)):
         comm.on_root(lambda: prepare(options, ranks, dataset).name)  # the data set itself cannot be sent
         return dataclasses.replace(options, auto_options=()), dataset
-    shared = options.elastic == "never" and not options.spare_ranks
-    dataset = broadcast_dataset(comm, lambda: prepare(options, ranks), lambda: load_local(options), shared)
+    dataset = broadcast_dataset(comm, lambda: prepare(options, ranks), lambda: load_local(options))
     names = (*SMALL_TABLE, "auto_options")
     chosen = comm.on_root(
         lambda: {name: value for name, value in vars(small_table.resolve(options, dataset)).items() if name in names}

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 def loaders_in(data: Any) -> tuple[Loader, ...]:
     """Return the loaders that the argument `data` of `fit` consists of, if any. Raises: UsageError unless two or three."""
-    module = sys.modules.get("hpcai.data.loading.loader")  # it imports Arrow, and without it there is no loader
+    module = sys.modules.get("hpcai.data.loading.loader")  # without this module there is no loader
     parts = tuple(data) if isinstance(data, (tuple, list)) and len(data) < 5 else (data,)
     count = sum(isinstance(part, module.Loader) for part in parts) if module else 0
     if count and not 2 <= count == len(parts) <= 3:
@@ -56,7 +56,7 @@ def dataset(options: Options, comm: Communicator, tokens: Callable[[], Tokens]) 
     loaders = loaders_in(getattr(options.data, "value", None))
     if not loaders and not sources.is_loaded(options.data):
         return None
-    from hpcai.data.loading import training  # here, since it imports Arrow
+    from hpcai.data.loading import training  # here, since other runs need none of its modules
 
     compatibility.require_for_loaders(options)
     if loaders and any(loader.feed.ranks.size != comm.size for loader in loaders):
