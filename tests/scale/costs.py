@@ -192,6 +192,7 @@ def _without_surroundings() -> Iterator[None]:
     """Leave out checkpoints, output, what depends on time, and the limits of a machine on which all ranks seem to run."""
     with (
         mock.patch.object(resume, "save"),
+        mock.patch.object(resume, "require_savable"),
         mock.patch.object(format, "digest", return_value=""),
         mock.patch.object(rank_stats, "INTERVAL_S", math.inf),
         mock.patch.object(memory, "machine", return_value=1 << 60),

@@ -280,6 +280,9 @@ class _StubTransport(MpiTransport):
         assert list(members) == [self.rank], "only data parallelism is supported"
         return _StubTransport(self._job, range(self._job.rank, self._job.rank + 1), self.family)
 
+    def shared(self, bytes_per_rank: int) -> Array:
+        return np.frombuffer(mmap.mmap(-1, self.size * bytes_per_rank), np.uint8)
+
     def serves_threads(self) -> bool:
         return True
 
