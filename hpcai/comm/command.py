@@ -9,7 +9,7 @@ from typing import Any
 
 from hpcai.comm import guest, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.launch import identity
+from hpcai.comm.launch import identity, mismatch
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import ENCRYPT
 from hpcai.core.output import unfailing
@@ -47,7 +47,7 @@ def run_main(
             identity.ask(ENCRYPT in argv)  # on each rank, since the parsed options already travel between the ranks
             ranks = job.default(comm)
         except (HpcaiError, OSError) as error:
-            if launch().rank == 0 or comm is not None or not getattr(error, "everywhere", False):
+            if comm is not None or mismatch.takes_turn(launch(), getattr(error, "everywhere", False)):
                 print(f"{program}: error: {one_line(error)}", file=sys.stderr, flush=True)
             return job.exit_code(error)
         return run_command(program, lambda: work(ranks, argv), ranks if guest.has(ranks) else None)

@@ -6,9 +6,8 @@ import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import numpy as np
-
 from hpcai.comm import checks, rank_lists
+from hpcai.comm.launch import naming
 from hpcai.comm.protocols import Transport
 
 MAX_SIDES = 16
@@ -40,27 +39,15 @@ def collect(transport: Transport, description: str, key: checks.Key) -> Calls:
 
 def report(calls: Calls, size: int) -> str:
     """Return the text of the error. size: the number of ranks."""
-    sides = [f"{name_ranges(ranks)}: {text}" for text, ranks in calls.sides.items()]
+    sides = [f"{_name(ranks)}: {text}" for text, ranks in calls.sides.items()]
     if unnamed := size - sum(map(len, calls.sides.values())):
         sides.append(f"the calls of {unnamed} more are not shown")
     return f"ranks disagree in a collective. {'; '.join(sides)}. All ranks must make the same calls in the same order."
 
 
-def name_ranges(ranks: Sequence[int]) -> str:
-    """Return ranks as text: few one by one, and many by their ranges.
-
-    >>> name_ranges([3, 1]), name_ranges([*range(5), 7, *range(9, 4000)])
-    ('ranks 3, 1', 'ranks 0-4, 7, 9-3999')
-    """
-    if len(ranks) <= checks.MAX_NAMED_RANKS:
-        return checks.name_ranks(list(ranks))
-    numbers = np.sort(rank_lists.as_array(ranks))
-    gaps = np.flatnonzero(np.diff(numbers) > 1) + 1
-    shown = np.split(numbers, gaps[: checks.MAX_NAMED_RANKS])[: checks.MAX_NAMED_RANKS]
-    text = ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in shown)
-    if unnamed := len(numbers) - sum(map(len, shown)):
-        text += f" and {unnamed} more"
-    return f"ranks {text}"
+def _name(ranks: Sequence[int]) -> str:
+    """Return few ranks one by one, and many by their ranges."""
+    return checks.name_ranks(list(ranks)) if len(ranks) <= checks.MAX_NAMED_RANKS else naming.rank_ranges(ranks)
 
 
 def _merged(lower: Calls, higher: Calls) -> Calls:

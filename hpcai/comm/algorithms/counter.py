@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from hpcai.comm.algorithms.schedule import Await, Check, Copy, Fold, OnNode, Receive, Schedule, Send
+from hpcai.comm.algorithms.schedule import Await, Check, Copy, Fold, OnNode, Pack, Receive, Schedule, Send
 from hpcai.comm.layout import NodeLayout
 
 
@@ -39,7 +39,7 @@ def work_of(schedule: Schedule) -> Work:
     return Work(
         rounds=_own_rounds(schedule),
         sent_bytes=sum(step.span.nbytes for step in steps if isinstance(step, Send)),
-        folded_bytes=sum(step.out.nbytes for step in steps if isinstance(step, Fold | Copy)),
+        folded_bytes=sum(step.nbytes for step in steps if isinstance(step, Fold | Copy | Pack)),
         node_calls=len(on_node),
         node_bytes=sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node),
         opening_bytes=sum(step.span.nbytes for step in opening if isinstance(step, Send)),

@@ -85,12 +85,22 @@ class Fold(NamedTuple):
     right: Span
     divisor: int
 
+    @property
+    def nbytes(self) -> int:
+        """The bytes that it writes."""
+        return self.out.nbytes
+
 
 class Copy(NamedTuple):
     """out = source. If the lengths differ, 16-bit floats are widened to f32, or f32 is rounded to them."""
 
     out: Span
     source: Span
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes that it writes."""
+        return self.out.nbytes
 
 
 class Pieces(NamedTuple):

@@ -1,5 +1,6 @@
 """The MPI calls that the transport makes, on a fake MPI; test_transport.py uses the real library."""
 
+import functools
 import pickle
 import sys
 import weakref
@@ -8,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from hpcai.comm import rank_lists
 from hpcai.comm.transport.mpi import library, requests, ulfm
 from hpcai.comm.transport.mpi import transport as mpi_transport
 from hpcai.comm.transport.mpi.transport import MpiTransport
@@ -173,7 +175,7 @@ def test_rank_failures_are_distinguished_from_other_errors():
         "Send_init": lambda transport: transport.send(np.zeros(1), 1),
         "Iallgather": lambda transport: transport.exchange(1),
         "Iallreduce": lambda transport: transport.agree([1]),
-        "Split": lambda transport: transport.split(0, 0),
+        "Dup": lambda transport: transport.duplicate(),
         "Split_type": lambda transport: transport.node_color(),
         "Allreduce": lambda transport: transport.library_allreduce(np.zeros(2), "sum"),
         "Isend": lambda transport: transport.connect_all(),
@@ -237,21 +239,36 @@ def test_the_arrays_of_an_exchange_that_failed_are_kept():
     assert isinstance(requests._abandoned_buffers.pop()[-1], Begun)
 
 
-def test_a_split_numbers_ranks_as_the_world_does():
-    calls, gathered = [], []
+def with_others(monkeypatch, entries):
+    """Let a split find these (color, key) on the other ranks, and nothing dropped."""
+
+    def allreduce_object(self, own, combine):
+        if combine is not rank_lists.merged:
+            return own
+        values = [
+            {} if color is None else {("ranks", color): rank_lists.single(rank), ("keys", color): rank_lists.single(key)}
+            for rank, (color, key) in enumerate(entries)
+        ]
+        values[self.rank] = own
+        return functools.reduce(combine, values)
+
+    monkeypatch.setattr(MpiTransport, "allreduce_object", allreduce_object)
+
+
+def test_a_split_numbers_ranks_as_the_world_does(monkeypatch):
+    calls = []
 
     def split(color, key):
         calls.append((color, key))
         return None if color == FAKE.UNDEFINED else new_comm
 
-    new_comm = Comm(1, 2, allgather=lambda rank: gathered.append(rank) or [40, rank])
+    with_others(monkeypatch, [(1, 0), (0, 9), (0, 2)])
+    new_comm = Comm(1, 2)
     transport = MpiTransport(Comm(1, 3, Split=split), ranks=[30, 50, 70])
     part = transport.split(0, 9)
-    transport.exchange = lambda dropped: [dropped] * 3
     assert transport.split(None, 8) is None
     assert calls == [(0, 9), (FAKE.UNDEFINED, 8)]
-    assert gathered == [50]
-    assert (part.comm, part.rank, part.size, part.ranks) == (new_comm, 1, 2, [40, 50])
+    assert (part.comm, part.rank, part.size, list(part.ranks)) == (new_comm, 1, 2, [70, 50])
     assert part.family is transport.family
     assert part.expected is transport.expected
     assert set(transport.family.transports) == {transport, part}
@@ -264,7 +281,7 @@ ENTRIES = [(1, 0), (None, 0), (1, -5), (2, 0)]
 @pytest.mark.parametrize("rank, members, ranks", [(0, [2, 0], [12, 10]), (2, [2, 0], [12, 10]), (1, None, None), (3, [3], [13])])
 def test_under_ulfm_a_split_is_checked_against_colors_and_keys(monkeypatch, rank, members, ranks):
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    monkeypatch.setattr(MpiTransport, "exchange", lambda self, own_value: [*ENTRIES[:rank], own_value, *ENTRIES[rank + 1 :]])
+    with_others(monkeypatch, ENTRIES)
     calls = []
 
     def split(color, key):
@@ -276,7 +293,7 @@ def test_under_ulfm_a_split_is_checked_against_colors_and_keys(monkeypatch, rank
     color, key = ENTRIES[rank]
     part = transport.split(color, key)
     assert calls == [(FAKE.UNDEFINED if color is None else color, key)]
-    assert (part and part.ranks) == ranks
+    assert (part and list(part.ranks)) == ranks
     assert part is None or part.family is transport.family
     members = ["others"]
     if color is not None:
@@ -287,7 +304,7 @@ def test_under_ulfm_a_split_is_checked_against_colors_and_keys(monkeypatch, rank
 def test_under_ulfm_groups_of_one_rank_are_made_without_waiting(monkeypatch):
     monkeypatch.setenv(ulfm.ENABLED, "1")
     entries = [(0, 0), (None, 0), (1, 0)]
-    monkeypatch.setattr(MpiTransport, "exchange", lambda self, own_value: entries)
+    with_others(monkeypatch, entries)
     new_comm = Comm(0, 1, Get_group=lambda: [2])
     comm = Comm(
         2, 3, Get_group=lambda: SimpleNamespace(Incl=lambda those: those), Split=None, Create_group=lambda group: new_comm
@@ -306,10 +323,15 @@ def test_the_color_of_a_node_is_its_lowest_rank(monkeypatch):
     assert transport.node_color() == 4
     assert freed == [True]
     assert shared.handler == "errors return"
+    assert transport._child(Comm(0, 1), [6], "split").node_color() == transport.node_color() == 4
+    assert freed == [True]
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    monkeypatch.setattr(MpiTransport, "exchange", lambda self, own_value: ["a", "b", "b", "a", "c", "c", own_value, "c"])
-    monkeypatch.setattr(mpi_transport, "boot_id", lambda: "b")
-    assert transport.node_color() == 1
+    colors = []
+    for machine in "aba":
+        monkeypatch.setattr(mpi_transport, "boot_id", lambda machine=machine: machine)
+        colors.append(MpiTransport(Comm(6, 8)).node_color())
+    assert colors[0] == colors[2] != colors[1]
+    assert min(colors) >= 0
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "4")
     assert transport.node_color() == -2
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "8")

@@ -1,7 +1,7 @@
 """Communicators that a program has dropped: freed once all their ranks have dropped them."""
 
 from hpcai.comm import threads
-from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
+from hpcai.comm.transport.mpi.freeing import DroppedCommunicators, digest_of
 
 
 class Transport:
@@ -11,12 +11,16 @@ class Transport:
         self.ranks = ranks
 
 
+def watch(dropped, transport, free, tag=-1):
+    return dropped.watch(transport, digest_of(transport.ranks, tag), len(transport.ranks), free)
+
+
 def test_a_communicator_is_freed_when_all_its_ranks_have_dropped_it():
     def program(comm):
         dropped, freed = DroppedCommunicators(), []
         transports = {name: Transport([0, 1, 2]) for name in "abc"} | ({"pair": Transport([0, 2])} if comm.rank != 1 else {})
         for name, transport in transports.items():
-            dropped.watch(transport, lambda name=name: freed.append(name))
+            watch(dropped, transport, lambda name=name: freed.append(name))
         del transport
         freed_by_then = []
         for name, ranks in (("b", [0, 1]), ("a", [0, 1, 2]), ("pair", [0, 2]), ("b", [2]), ("c", [])):
@@ -35,7 +39,7 @@ def test_a_communicator_is_freed_when_all_its_ranks_have_dropped_it():
 def test_a_communicator_that_was_freed_explicitly_is_not_freed_again():
     def program(comm):
         dropped, freed, transport = DroppedCommunicators(), [], Transport([0, 1])
-        dropped.watch(transport, lambda: freed.append(1)).detach()
+        watch(dropped, transport, lambda: freed.append(1)).detach()
         del transport
         dropped.free(comm.transport)
         return freed
@@ -50,7 +54,7 @@ def test_groups_of_several_threads_may_be_made_in_any_order():
         dropped, freed = DroppedCommunicators(), []
         transports = {tag: Transport([0, 1]) for tag in ((1, 2), (2, 1))[comm.rank]}
         for tag, transport in transports.items():
-            dropped.watch(transport, lambda tag=tag: freed.append(tag), tag)
+            watch(dropped, transport, lambda tag=tag: freed.append(tag), tag)
         del transport, transports[1]
         dropped.free(comm.transport)
         return freed

@@ -1,9 +1,9 @@
 """Shared memory without a name, and with one for a moment, among threads of this process in place of ranks."""
 
+import errno
 import gc
 import os
 import threading
-from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -21,6 +21,7 @@ BYTES = 8192
 def nothing_is_left(monkeypatch, tmp_path):
     """No descriptor, and no name."""
     monkeypatch.setattr(mapping, "FOLDER", str(tmp_path))
+    monkeypatch.setattr(mapping, "_warned", set())
     gc.collect()  # what earlier tests left open is not to end meanwhile
     before = sorted(os.listdir("/proc/self/fd"))
     yield
@@ -44,6 +45,7 @@ def written(comm):
 def opening(monkeypatch, replaced):
     """Have `replaced(open, path)` open what mapping.py opens."""
     inner = os.open
+    monkeypatch.setattr(mapping.os, "memfd_create", refuse, raising=False)
     monkeypatch.setattr(mapping.os, "open", lambda path, *more: replaced(lambda at=path: inner(at, *more), str(path)))
 
 
@@ -94,7 +96,9 @@ def test_where_standard_input_is_closed_its_descriptor_will_do(monkeypatch, name
     try:
         results = threads.run(1, written) + threads.run(2, written)
         with pytest.raises(RankFailed):
-            (mapping._with_name if named else mapping.open_without_name)(SimpleNamespace(rank=0, exchange=fail))
+            (mapping._with_name if named else mapping.open_without_name)(
+                SimpleNamespace(rank=0, exchange=fail, broadcast_object=fail)
+            )
         other = os.open(os.devnull, os.O_RDWR), os.open(os.devnull, os.O_RDWR)
         os.close(other[0])
         root_record = (
@@ -165,41 +169,53 @@ def test_ranks_on_different_machines_share_no_memory(boots, monkeypatch):
     assert threads.run(2, lambda comm: mapping.shared(comm.transport, BYTES) is not None) == [boots[0] == boots[1]] * 2
 
 
-def test_no_shared_memory_without_the_folder(monkeypatch, tmp_path):
+def test_the_folder_is_not_needed(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(mapping, "FOLDER", str(tmp_path / "absent"))
-    assert threads.run(2, written) == [None] * 2
+    assert threads.run(2, written) == [[[1], [2]]] * 2
+    assert capsys.readouterr().err == ""
 
 
-def test_a_failure_leaves_no_descriptor_open():
-    """Whatever the exchange at which the others are known to have failed."""
-    for last in range(3):
-        answers = iter([lambda value: [value]] * last)
+def test_a_full_folder_is_named_once_with_the_sizes(monkeypatch, capsys):
+    def full(*arguments):
+        raise OSError(errno.ENOSPC, "full")
 
-        def exchange(value, answers=answers):
-            if (answer := next(answers, None)) is None:
-                raise RankFailed("another")
-            return answer(value)
-
-        transport = SimpleNamespace(rank=0, size=1, exchange=exchange)
-        if last == 2:
-            assert mapping.shared(transport, BYTES) is not None
-        else:
-            with pytest.raises(RankFailed):
-                mapping.shared(transport, BYTES)
+    opening(monkeypatch, lambda open_it, path: open_it())
+    monkeypatch.setattr(mapping.os, "posix_fallocate", full)
+    monkeypatch.setattr(mapping.os, "fstatvfs", lambda handle: SimpleNamespace(f_blocks=16_000, f_frsize=4000))
+    assert threads.run(3, lambda comm: [written(comm), written(comm)]) == [[None, None]] * 3
+    [line] = capsys.readouterr().err.splitlines()
+    assert f"3 ranks cannot share 24.6 kB: {mapping.FOLDER} has 64 MB in all" in line
+    assert "--shm-size" in line
 
 
-def test_a_failure_leaves_no_named_file(monkeypatch):
-    seen = []
+def test_more_than_the_free_memory_is_not_reserved(monkeypatch, capsys):
+    monkeypatch.setattr(mapping.free_memory, "available", lambda: 30_000_000)
+    monkeypatch.setattr(mapping.os, "posix_fallocate", None)
+    assert threads.run(2, lambda comm: mapping.shared(comm.transport, 16_000_000)) == [None] * 2
+    assert "2 ranks cannot share 32 MB: only 30 MB of memory is free" in capsys.readouterr().err
 
-    def exchange(value):
-        seen.append(value)
-        if len(seen) == 2:
-            raise RankFailed("another")
-        return [value]
 
+def test_a_rank_that_cannot_map_the_file_makes_all_do_without(monkeypatch, capsys):
+    inner = mapping._mapped
+
+    def mapped(transport, handle, count):
+        if transport.rank == 1:
+            raise OSError(errno.EMFILE, "Too many open files")
+        return inner(transport, handle, count)
+
+    monkeypatch.setattr(mapping, "_mapped", mapped)
+    assert threads.run(3, written) == [None] * 3
+    assert capsys.readouterr().err.endswith("check ulimit -n\n")
+
+
+@pytest.mark.parametrize("open_file", [mapping._in_memory, mapping._with_name])
+@pytest.mark.parametrize("failing", ["broadcast_object", "allreduce_object"])
+def test_a_failure_leaves_no_descriptor_and_no_name(monkeypatch, open_file, failing):
+    monkeypatch.setattr(mapping, "_in_memory", open_file)
+    transport = threads.alone().transport
+    monkeypatch.setattr(transport, failing, fail)
     with pytest.raises(RankFailed):
-        mapping._with_name(SimpleNamespace(rank=0, size=1, exchange=exchange))
-    assert Path(seen[0][0]).parent == Path(mapping.FOLDER)
+        mapping.shared(transport, BYTES)
 
 
 def test_a_descriptor_says_which_file_it_is(tmp_path):

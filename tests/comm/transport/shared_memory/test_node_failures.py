@@ -225,7 +225,9 @@ def test_ranks_allow_their_nearest_common_ancestor_to_attach_and_never_narrow_it
     monkeypatch.setattr(native, "kernels", lambda: SimpleNamespace(allow_attach=lambda pid: named.append(pid) or True))
 
     def grant(*other):
-        return node.grant_attach_rights(SimpleNamespace(exchange=lambda lineage: [lineage, other]))
+        return node.grant_attach_rights(
+            SimpleNamespace(allreduce_object=lambda own, both: both(own, set(other) if isinstance(own, set) else own))
+        )
 
     assert [grant(41, 31, 20, 10, 1), grant(42, 10, 1), grant(43, 30, 20, 10, 1), grant(44)] == [True, True, True, False]
     assert named == [20, 10, 10]
