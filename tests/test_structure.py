@@ -56,7 +56,7 @@ LIBRARIES = {
     "tensorboardX": {"monitor/tensorboard.py"},
     "gymnasium": {"rl/library.py"},
     "pynvml": {"monitor/nvidia.py"},
-    "matplotlib": {"predict/confusion.py", "train/reporting/curve.py", "train/reporting/trace.py"},
+    "matplotlib": {"bench/plot.py", "predict/confusion.py", "train/reporting/curve.py", "train/reporting/trace.py"},
     "torch": {str(path.relative_to(PACKAGE)) for path in (PACKAGE / "torch").rglob("*.py")},
 }
 
