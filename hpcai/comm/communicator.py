@@ -220,7 +220,8 @@ class Communicator:
         Args:   shape: a length or a sequence of lengths, at most 32.
                 dtype: any dtype of fixed size without Python objects.
                 xp: the array's library: numpy, or cupy for an array on this rank's GPU.
-        Returns: an array in the node's shared memory; an ordinary array where there is none, or it has run out.
+        Returns: an array in the node's shared memory; an ordinary array where there is none, or, with a warning, where it
+                has run out.
         Raises: ValueError (negative lengths, 2**40 bytes or more), TypeError (dtype of objects or without bytes).
         """
         problem = checks.empty_problem(shape, dtype)

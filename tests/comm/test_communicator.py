@@ -258,7 +258,7 @@ def test_nodes_and_rails_are_found_once_and_follow_the_ranks_of_the_job(monkeypa
         assert levels is cyclic.levels()
         return cyclic.layout.nodes, list(levels.node.transport.ranks), list(levels.rail.transport.ranks)
 
-    nodes = ((0, 2), (1, 3))
+    nodes = (range(0, 4, 2), range(1, 4, 2))
     assert threads.run(4, program) == [
         (nodes, [0, 1], [0, 2]),
         (nodes, [0, 1], [1, 3]),

@@ -52,7 +52,7 @@ class Rank:
         (own_right, self.right), (own_left, self.left) = tcp_pair(), tcp_pair()
         self.connections = tcp_ring.TcpConnections([own_right, own_left], has_zero_copy=True)
         self.progress = lambda: None
-        self.executor = native.kernels().Executor([0] * 5, 4, 0, [0, 1], None, False, True)
+        self.executor = native.kernels().Executor([0] * 5, 4, 0, 2, [], None, False, True)
         self.executor.serve_python(0, {}, lambda: self.progress())
         self.executor.connect(*self.connections.descriptors)
         self.executor.timeout_s = 60
@@ -66,7 +66,7 @@ class Rank:
         schedule = builder.finish(False)
         rows = np.array([native_executor._row(step) for step in schedule.steps], np.int64)
         code = FOLD_CODES[x.dtype]
-        self.executor.add(1, rows.tobytes(), schedule.scratch_bytes, code, code, 0, False, int(link))
+        self.executor.add(1, rows.tobytes(), b"", schedule.scratch_bytes, code, code, 0, False, int(link))
         return self.executor.run(1, native.address(x), x)
 
 

@@ -81,8 +81,8 @@ def warn(what: str, obstacle: Obstacle) -> None:
 def _lack_of_memory(transport: Transport, nbytes: int) -> Obstacle | None:
     if nbytes <= UNCHECKED_BYTES:
         return None
-    available = transport.broadcast_object(free_memory.available() if transport.rank == 0 else None)
-    if nbytes <= available:
+    available = transport.broadcast_object(free_memory.machine() if transport.rank == 0 else None)
+    if available is None or nbytes <= available:
         return None
     return Obstacle(f"only {in_bytes(available)} of memory is free", "ask for more memory, or start fewer ranks on a node")
 

@@ -189,7 +189,7 @@ def test_a_full_folder_is_named_once_with_the_sizes(monkeypatch, capsys):
 
 
 def test_more_than_the_free_memory_is_not_reserved(monkeypatch, capsys):
-    monkeypatch.setattr(mapping.free_memory, "available", lambda: 30_000_000)
+    monkeypatch.setattr(mapping.free_memory, "machine", lambda: 30_000_000)
     monkeypatch.setattr(mapping.os, "posix_fallocate", None)
     assert threads.run(2, lambda comm: mapping.shared(comm.transport, 16_000_000)) == [None] * 2
     assert "2 ranks cannot share 32 MB: only 30 MB of memory is free" in capsys.readouterr().err

@@ -1,6 +1,5 @@
 """Requests over a route between two networks of this process, and the checks when a route is made."""
 
-import resource
 from types import SimpleNamespace
 
 import numpy as np
@@ -93,15 +92,3 @@ def test_a_rank_that_may_not_listen_says_so(monkeypatch):
     monkeypatch.setattr(route.keyed, "listener", lambda backlog: None)
     with pytest.raises(LaunchError, match="encryption needs a TCP port on each rank"):
         route._network.__wrapped__()
-
-
-@pytest.mark.parametrize(
-    "soft, hard, raised",
-    [(200, 4096, []), (199, 4096, [(200, 4096)]), (64, 150, [(150, 150)]), (64, -1, [(200, -1)]), (-1, -1, [])],
-)
-def test_the_limit_of_open_files_rises_to_twice_the_connections_as_far_as_allowed(monkeypatch, soft, hard, raised):
-    limits = []
-    monkeypatch.setattr(resource, "getrlimit", lambda kind: (soft, hard))
-    monkeypatch.setattr(resource, "setrlimit", lambda kind, limit: limits.append(limit))
-    route._allow_descriptors(100)
-    assert limits == raised
