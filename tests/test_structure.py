@@ -22,11 +22,16 @@ LIBRARIES = {
     "ml_dtypes": {"core/xp.py"},
     "threadpoolctl": {"ops/blas.py"},
     "yaml": {"train/options/config_file.py"},
-    "xxhash": {"data/fingerprint.py", "checkpoint/shards.py", "data/loading/index.py", "data/loading/training.py"},
+    "xxhash": {
+        "data/fingerprint.py",
+        "checkpoint/shards.py",
+        "data/loading/index.py",
+        "data/loading/training.py",
+        "data/node_cache.py",
+    },
     "pyarrow": {
         *("data/table/cells.py", "data/table/csv_text.py", "data/table/formats.py", "predict/tables.py"),
-        *(f"data/loading/{name}.py" for name in ("columns", "store", "writing")),
-        *(f"data/loading/formats/{name}.py" for name in ("arrow", "format", "json_lines")),
+        *("data/loading/lazy_arrow.py", "data/loading/writing.py"),
     },
     "soundfile": {"data/loading/media.py"},
     "PIL": {"data/resampling.py", "data/loading/media.py"},
@@ -51,7 +56,7 @@ LIBRARIES = {
     "tensorboardX": {"monitor/tensorboard.py"},
     "gymnasium": {"rl/library.py"},
     "pynvml": {"monitor/nvidia.py"},
-    "matplotlib": {"predict/confusion.py", "train/reporting/curve.py", "train/reporting/trace.py"},
+    "matplotlib": {"bench/plot.py", "predict/confusion.py", "train/reporting/curve.py", "train/reporting/trace.py"},
     "torch": {str(path.relative_to(PACKAGE)) for path in (PACKAGE / "torch").rglob("*.py")},
 }
 
@@ -133,7 +138,12 @@ def test_public_names_are_there():
 def test_every_module_has_its_mirror_or_is_tested_through_one():
     """tests/ mirrors hpcai/: no test folder without its package."""
     for folder in (Path(__file__).parent).iterdir():
-        if any(folder.glob("test_*.py")) and folder.name not in ("bench", "cuda", "released"):  # cuda mirrors kernels/cuda
+        if any(folder.glob("test_*.py")) and folder.name not in (
+            "bench",
+            "cuda",
+            "released",
+            "scale",
+        ):  # cuda mirrors kernels/cuda
             assert (PACKAGE / folder.name).is_dir(), folder
 
 

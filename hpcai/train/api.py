@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import bundle, finding, format, weights
-from hpcai.comm import guest, job
+from hpcai.comm import guest, job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import handles
@@ -72,7 +72,7 @@ def load(path: str | Path) -> Saved:
     Cost:   memory for all parameters and optimizer state.
     """
     source = finding.newest(str(path))
-    step, checkpoint = format.read(source.path)
+    checkpoint = format.content(source)
     layout = arena.layout({key: tuple(shape) for key, shape in checkpoint.meta["identity"]["parameters"]})
     is_lora = "base" in checkpoint.meta["identity"]
     parameters = weights.arrays_of(source) if is_lora else arena.views(checkpoint.arrays["params"], layout)
@@ -83,10 +83,10 @@ def load(path: str | Path) -> Saved:
         parameters = untrained.ParametersWithState(parameters, bundle.unpack(checkpoint.arrays[bundle.UNTRAINED]))
     states = {key.partition(".")[2]: flat for key, flat in checkpoint.arrays.items() if key.startswith("optimizer.")}
     return Saved(
-        step,
+        source.step,
         parameters,
         {key: arena.views(flat, layout) for key, flat in states.items()},
-        Progress.of(checkpoint.meta["progress"]).history,
+        Progress.of(checkpoint.meta["progress"]).history if source.kind == "training" else [],
         checkpoint.meta.get("encoding"),
         checkpoint.meta.get("options"),
     )
@@ -311,14 +311,13 @@ def _resolve_options(comm: Communicator, user_values: dict[str, Any], options: d
     """Return the options, the same on all ranks except for the user's objects, of which each rank keeps its own. Collective."""
     wrapped = {kind: own_name.as_option(value, kind) for kind, value in user_values.items() if value is not None}
     resolved = comm.on_root(lambda: parser.from_values(wrapped | data_files.with_loader_options(user_values["data"], options)))
-    named = comm.allgather_object(
-        {kind: "" if isinstance(wrapper, own_name.UserObject) else wrapper for kind, wrapper in wrapped.items()}
-    )
-    for rank, rank_names in enumerate(named):
-        if rank_names.keys() != named[0].keys() or any(bool(rank_names[kind]) != bool(named[0][kind]) for kind in rank_names):
-            raise UsageError(
-                f"model, data or optimizer are not given in the same way on rank {rank} as on rank 0; give the same on all ranks"
-            )
+    are_objects = frozenset((kind, isinstance(wrapper, own_name.UserObject) or not wrapper) for kind, wrapper in wrapped.items())
+    _, *other_ranks = votes.distinct(comm, are_objects).values()
+    if other_ranks:
+        raise UsageError(
+            f"model, data or optimizer are not given in the same way on rank {other_ranks[0]} as on rank 0; "
+            "give the same on all ranks"
+        )
     if isinstance(wrapped.get("data"), own_name.UserObject):
         require_no_shards(comm, user_values["data"], SHARDING_ADVICE)
     _require_all_ranks(comm, resolved)
