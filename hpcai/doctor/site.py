@@ -25,10 +25,7 @@ from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
 SHARED_MEMORY = "/dev/shm"
 
 MIN_SHARED_BYTES = 16 << 20
-"""With less of /dev/shm for a rank, the check fails."""
-
-AMPLE_SHARED_BYTES = 500_000_000
-"""With less for a rank (GPT-2 small's gradients), the check gives advice, unless the node's memory is as small."""
+"""An allowance in /dev/shm for a rank's segments of MPI. hpcai's own shared memory normally lies elsewhere."""
 
 OWN_DESCRIPTORS = 128
 """An allowance for a rank's files, and for the descriptors of MPI that do not depend on the job's size."""
@@ -82,7 +79,8 @@ def binding(masks: Sequence[frozenset[int]], cores: NodeCores, nodes: int, comma
         return f"{counted(ranks, 'rank')} share {counted(cores.cpus, 'processor')}: start fewer ranks on a node", True
     for mask in sorted(set(masks), key=lambda mask: (len(mask), sorted(mask))):
         if (inside := sum(other <= mask for other in masks)) > len(mask):
-            return f"{inside} ranks are bound to the same {counted(len(mask), 'processor')} of {cores.cpus}: {advice}", False
+            crowd = f"{counted(inside, 'rank')} are bound to the same {counted(len(mask), 'processor')}"
+            return f"{crowd} of {cores.cpus}: {advice}", False
     if overlap:
         if min(map(len, masks)) >= cores.cpus:  # on several NUMA nodes they leave their memory behind
             return f"ranks are not bound to cores: {advice}", nodes == 1 or cores.numa_nodes <= 1
@@ -104,18 +102,16 @@ def binding_command(library: str, cores: NodeCores, ranks: int) -> str:
 
 
 def shared_memory_size(free_bytes: int, memory_bytes: int, ranks: int) -> Verdict:
-    """Describe the room for the shared arrays of a node's ranks. memory_bytes: the node's memory."""
-    if ranks == 1:
-        return "one rank on the node needs none", True
-    if free_bytes >= min(ranks * AMPLE_SHARED_BYTES, memory_bytes // 4):
-        return "has room for the ranks' gradients", True
+    """Describe the room in /dev/shm for a node's ranks. memory_bytes: the node's memory."""
+    if ranks == 1 or free_bytes >= ranks * MIN_SHARED_BYTES:
+        return "has room for MPI's segments", True
     wanted = f"{max(1, memory_bytes // 2 >> 30)}g"
     text = (
-        f"only {in_bytes(free_bytes)} are free for {ranks} ranks, and gradients that do not fit are reduced more slowly: "
+        f"only {in_bytes(free_bytes)} are free for {counted(ranks, 'rank')}, so MPI may crash with a bus error: "
         f"delete your old files there, start the container with `--shm-size={wanted}`, "
         f"or ask the site for `mount -o remount,size={wanted} /dev/shm`"
     )
-    return text, free_bytes >= ranks * MIN_SHARED_BYTES
+    return text, False
 
 
 def _shared_bytes() -> tuple[int, int]:
@@ -131,12 +127,12 @@ def _shared_bytes() -> tuple[int, int]:
 def descriptors(soft: int, hard: int, ranks: int, nodes: int) -> Verdict:
     """Describe the limit on a rank's open files, in a job of so many nodes with up to so many ranks.
 
-    A rank may have two descriptors for each rank of its node and, over TCP, for each node; a stall report adds its connections.
+    MPI may have two descriptors for each rank of the node and, over TCP, for each node; a stall report adds its connections.
     """
     needed = OWN_DESCRIPTORS + 2 * (ranks + nodes) + min(ASKERS, ranks + nodes)
     if soft == resource.RLIM_INFINITY or soft >= needed:
         return f"a rank may open enough files (it needs up to about {needed:,})", True
-    text = f"a rank may open {soft:,} files, and needs up to about {needed:,}"
+    text = f"a rank may open {counted(soft, 'file')}, and needs up to about {needed:,}"
     if hard != resource.RLIM_INFINITY and hard < needed:
         return f"{text}; the hard limit is {hard:,}: ask the site to raise `nofile`", False
     command = f"ulimit -n {4 * needed if hard == resource.RLIM_INFINITY else min(hard, 4 * needed)}"

@@ -177,7 +177,7 @@ def test_each_launcher_has_its_own_words_for_whole_cores(monkeypatch, row, libra
 
 def test_a_small_dev_shm():
     memory = 256 << 30
-    assert site.shared_memory_size(128 << 30, memory, 128) == ("has room for the ranks' gradients", True)
+    assert site.shared_memory_size(128 << 30, memory, 128) == ("has room for MPI's segments", True)
     text, ok = site.shared_memory_size(64 << 20, memory, 128)
     assert "--shm-size=128g" in text
     assert not ok

@@ -55,6 +55,8 @@ def process_state(process: Process) -> str:
     if not process.pids or (process.boot, process.pids) != (boot_id(), namespace()):
         return ""
     state, started = _stat(process.pid)
+    if not state and os.path.exists(f"/proc/{process.pid}"):  # unreadable, as without a free descriptor
+        return ""
     return state if started == process.started else "gone"
 
 

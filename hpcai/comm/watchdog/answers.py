@@ -12,7 +12,7 @@ LEFT = "left"
 """The state of a rank that has told of its program's end."""
 
 UNASKED = "unasked"
-"""The state of a rank that was not asked, since the time ran out."""
+"""The state of a rank that was not asked, since the time or the descriptors ran out."""
 
 SILENT_HOST = "silent host"
 """The state of all ranks of a node whose contacts gave no answer, if it has further ranks. Nothing is known of those."""
@@ -38,7 +38,7 @@ def packed(answers: Mapping[int, RankAnswer]) -> list[dict[str, Any]]:
     groups: dict[str, list[int]] = {}
     for rank in sorted(answers, key=lambda rank: -_waited_s(answers[rank])):
         groups.setdefault(_likeness(rank, answers[rank]), []).append(rank)
-    return [{"ranks": ranks, **answers[ranks[0]]._asdict()} for ranks in groups.values()]
+    return [{"ranks": alike, **answers[alike[0]]._asdict()} for alike in groups.values()]
 
 
 def unpacked(entries: list[dict[str, Any]], contact: Process) -> dict[int, RankAnswer]:

@@ -87,12 +87,15 @@ def has_other_hosts(answers: Iterable[RankAnswer]) -> bool:
 
 def name(answers: Mapping[int, RankAnswer], ranks: Sequence[int], by_host: bool) -> str:
     """Return ranks as text, such as "ranks 128-255 on node1". by_host: whether their hosts are named."""
+    hosts = name_hosts(answers, ranks) if by_host else ""
+    return f"{rank_ranges(ranks)} on {hosts}" if hosts else rank_ranges(ranks)
+
+
+def name_hosts(answers: Mapping[int, RankAnswer], ranks: Sequence[int]) -> str:
+    """Return the hosts of these ranks as text; empty if they are unknown."""
     hosts = _hosts(answers[rank] for rank in ranks)
-    if not by_host or not hosts:
-        return rank_ranges(ranks)
     names = host_list(hosts, SILENT_HOSTS if is_silent(answers[ranks[0]]) else MAX_ENTRIES)
-    where = names if len(hosts) == 1 else f"{counted(len(hosts), 'host')} ({names})"
-    return f"{rank_ranges(ranks)} on {where}"
+    return f"{counted(len(hosts), 'host')} ({names})" if len(hosts) > 1 else names
 
 
 def _hosts(answers: Iterable[RankAnswer]) -> set[str]:
@@ -157,7 +160,7 @@ def _describe_silent(answer: RankAnswer) -> str:
     """Describe the probable state of a rank that gave no answer."""
     state = answer.state
     if state == UNASKED:
-        return "not asked: the report's time ran out"
+        return "not asked: the report ran out of time or descriptors"
     if state in ("T", "t"):
         return f"frozen: {{subject}} is stopped (state {state}, as by SIGSTOP)"
     if state == LEFT:

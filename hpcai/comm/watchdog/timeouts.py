@@ -130,8 +130,7 @@ def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[in
         watch.kill_frozen(where)
         return RankFailed(f"rank {transport.ranks[transport.rank]} timed out after {transport.timeout_s:g} s in {where}")
     if watcher is None or call is None or call.comm is None:
-        late = _world_ranks(transport, missing())
-        return StallError(_headline(transport, activity, call, rank_ranges(late) if late else ""))
+        return StallError(_headline(transport, activity, call, _world_ranks(transport, missing())))
     stacks.record_timeout(call, is_reporting=True)
     try:
         return StallError(_report(watcher, transport, call, missing))
@@ -154,8 +153,10 @@ def _report(watcher: watch.Watch, transport: Any, call: stacks.ActiveCall, missi
         late = findings.late(answers, call.comm)
     if not any(_listens(answer) for rank, answer in answers.items() if rank != watcher.rank):
         late = _world_ranks(transport, missing())  # nobody could be asked
-    whom = findings.name(answers, late, findings.has_other_hosts(answers.values())) if late else ""
-    lines = [_headline(transport, "", call, whom), *findings.report(answers, late, transport.timeout_s)]
+    headline = _headline(transport, "", call, late)
+    if late and findings.has_other_hosts(answers.values()):
+        headline += f", on {findings.name_hosts(answers, late)}"
+    lines = [headline, *findings.report(answers, late, transport.timeout_s)]
     if job_ranks := watcher.job_ranks:
         lines.append(f"These ranks count from 0 in their communicator; in the job they are {rank_ranges(job_ranks)}")
     return "\n".join(lines)
@@ -179,8 +180,8 @@ def _listens(answer: watch.RankAnswer) -> bool:
     return answer.process is not None and bool(answer.process.port)
 
 
-def _headline(transport: Any, activity: str, call: stacks.ActiveCall | None, late: str) -> str:
-    whom = f"{late}, which did not come" if late else "a message, though all ranks wait"
+def _headline(transport: Any, activity: str, call: stacks.ActiveCall | None, late: Sequence[int]) -> str:
+    whom = f"{rank_ranges(late)}, which did not come" if late else "a message, though all ranks wait"
     return f"{_waited(transport, activity, call)} for {whom}"
 
 

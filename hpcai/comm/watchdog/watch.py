@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import errno
 import hmac
 import json
 import os
@@ -30,6 +31,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
+from hpcai.comm import descriptors
 from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.launch import identity, keyed
 from hpcai.comm.launch.host import Process, process_state, this_process
@@ -204,6 +206,8 @@ class Watch:
             contact = self.processes[self.layout.nodes[node][0]]
             answers.update(dict.fromkeys(members, RankAnswer(None, False, UNASKED, contact)))
             questions.append(partial(self._ask_node, node, members, limit_s))
+        if len(questions) > 1:
+            descriptors.make_room(2 * min(ASKERS, len(questions)))
         for found in askers.run(questions, ASKERS, SURVEY_S):
             answers.update(found)
         return answers
@@ -226,6 +230,8 @@ class Watch:
             answer = self._question(contact, limit_s, ranks)
             if answer.snapshot is not None:
                 return unpacked(answer.snapshot["node"], self.processes[contact])
+            if answer.state == UNASKED:
+                return dict.fromkeys(ranks, answer)
             silent[contact] = answer
         if silent.keys() >= set(ranks):
             return {rank: silent[rank] for rank in ranks}
@@ -244,7 +250,13 @@ class Watch:
         for address in process.seen_from(self.processes[self.rank]) if process.port else ():
             if reached or time.monotonic() > deadline:
                 break
-            with contextlib.suppress(OSError, ValueError), socket.create_connection((address, process.port), CONNECT_S) as plain:
+            try:
+                plain = socket.create_connection((address, process.port), CONNECT_S)
+            except OSError as error:
+                if error.errno in (errno.EMFILE, errno.ENFILE):  # this rank's fault
+                    return RankAnswer(None, False, UNASKED, process)
+                continue
+            with plain, contextlib.suppress(OSError, ValueError):
                 plain.settimeout(limit_s / 3)
                 try:
                     reply = self._converse(plain, limit_s, relayed)

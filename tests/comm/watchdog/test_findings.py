@@ -51,7 +51,7 @@ def answered(*calls, stacks=(("MainThread", STACK),), count=0):
         ),
         (RankAnswer(None, True), "frozen or overloaded: its host takes calls, but its process does not answer"),
         (RankAnswer(None, False, "", REMOTE), "dead or unreachable: no connection to process 4711 on node7"),
-        (RankAnswer(None, False, UNASKED, REMOTE), "not asked: the report's time ran out"),
+        (RankAnswer(None, False, UNASKED, REMOTE), "not asked: the report ran out of time or descriptors"),
         (RankAnswer(None, False, SILENT_HOST, SILENT), "silent: it could open no socket by which to answer"),
         (RankAnswer(None), "dead or unreachable: no connection to its process"),
     ],

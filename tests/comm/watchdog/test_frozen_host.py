@@ -108,11 +108,11 @@ def test_one_frozen_host_of_8_is_named_and_no_other(prefix, tmp_path):
 
     text = log.read_text()
     first, last = FROZEN * PER_HOST, (FROZEN + 1) * PER_HOST - 1
-    frozen = f"ranks {first}{'-' if PER_HOST > 2 else ', '}{last} on host{FROZEN}"
+    frozen = f"ranks {first}{'-' if PER_HOST > 2 else ', '}{last}"
     headline, *lines = re.findall(r"^\[rank 0\] (.*)", text, re.MULTILINE)
     assert text.count("StallError") == 1, text
-    assert headline.endswith(f"for {frozen}, which did not come"), text
-    assert lines[0].startswith(f"{frozen}: frozen or overloaded: host{FROZEN} takes calls"), text
+    assert headline.endswith(f"for {frozen}, which did not come, on host{FROZEN}"), text
+    assert lines[0].startswith(f"{frozen} on host{FROZEN}: frozen or overloaded: host{FROZEN} takes calls"), text
     assert all(": waiting" in line for line in lines[1:]), text
     assert f"ranks 0-{first - 1}, {last + 1}-{size - 1} on 7 hosts (host[0-4,6-7]): waiting" in text
     assert text.count("kept others waiting") <= 1, text

@@ -81,7 +81,8 @@ def without_threads_and_pauses(monkeypatch):
 
 
 def headline(reporter, late):
-    return f"rank {reporter} waited 300 s in barrier (call 1) at p.py:1 main for {late}, which did not come"
+    ranks, host = late.split(" on ")
+    return f"rank {reporter} waited 300 s in barrier (call 1) at p.py:1 main for {ranks}, which did not come, on {host}"
 
 
 def test_one_frozen_host():

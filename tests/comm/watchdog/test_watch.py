@@ -1,5 +1,6 @@
 """Asking and answering, among ranks as threads of this process: each has a watch with a port of its own."""
 
+import errno
 import json
 import os
 import signal
@@ -320,6 +321,20 @@ def test_a_rank_for_which_no_time_is_left_is_not_taken_for_dead(monkeypatch):
     answers = watching(3, lambda comm, watcher: watcher.ask_twice(range(3)))[0]
     assert [answer.state for answer in answers.values()] == [UNASKED] * 3
     assert not any(map(findings.seems_ended, answers.values()))
+
+
+def test_a_rank_without_free_descriptors_takes_nobody_for_dead(monkeypatch):
+    def refuse(*arguments):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    def program(comm):
+        watcher = watch.Watch(comm, comm.layout)
+        answers = watcher.ask_twice(range(comm.size))
+        watcher.close()
+        return [answer.state for answer in answers.values()]
+
+    monkeypatch.setattr(socket, "create_connection", refuse)
+    assert on_nodes("aabb", program)[0] == ["", UNASKED, UNASKED, UNASKED]
 
 
 def test_questions_run_together_on_a_limited_number_of_threads():
