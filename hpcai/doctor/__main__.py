@@ -20,7 +20,6 @@ import os
 import platform
 import sys
 from collections.abc import Iterator, Sequence
-from importlib import metadata
 
 import numpy as np
 
@@ -127,6 +126,8 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
 
 def versions() -> str:
     """Return the versions of hpcai, Python and the main packages."""
+    from importlib import metadata  # only one rank of a node pays for its files
+
     packages = []
     for name in ("numpy", "mpi4py", "numba"):
         with contextlib.suppress(metadata.PackageNotFoundError):
@@ -201,9 +202,7 @@ def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
         return "switched off by HPCAI_NODE=0: messages instead", False
     if not ops.is_native():
         return "needs the native kernels: messages instead", False
-    free = os.statvfs("/dev/shm") if os.path.isdir("/dev/shm") else None
-    space = f"{free.f_bavail * free.f_frsize >> 20} MiB free in /dev/shm" if free else "there is no /dev/shm"
-    return f"unavailable ({space}): messages instead; start the container with a larger --shm-size", False
+    return "unavailable: messages instead; the warning at the start names the cause and what to do", False
 
 
 def plan(comm: Communicator) -> str:

@@ -7,7 +7,6 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
 
@@ -98,6 +97,8 @@ def inspect() -> MpiOnHost:
 
 def removal(libraries: set[Path]) -> str:
     """Return the command that removes the package of this Python environment which holds one of the libraries; else empty."""
+    from importlib import metadata  # only one rank of a node pays for its files
+
     prefix = Path(sys.prefix).resolve()
     for package in PACKAGES:
         is_of_conda = any(prefix.glob(f"conda-meta/{package}-[0-9]*.json"))

@@ -46,7 +46,7 @@ AGAIN_S = 4.0
 """The timeout of the second question to live ranks that gave no answer: on a busy machine a second is short."""
 
 SURVEY_S = 30.0
-"""The timeout of asking many ranks. 1,000 nodes that are all silent take about 24 s."""
+"""The timeout of asking many ranks. By the timeouts above, 1,000 frozen nodes take 24 s."""
 
 ASKERS = 128
 """The number of ranks or nodes that are asked at the same time."""
