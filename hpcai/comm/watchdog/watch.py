@@ -43,7 +43,7 @@ CONNECT_S, ANSWER_S, QUESTION_S, REPORT_S = 0.5, 1.0, 0.3, 3.0
 """The timeouts of connecting to an address, of an answer, of a question that has begun, and of all of these for one rank."""
 
 AGAIN_S = 4.0
-"""The timeout of the second question to live ranks that gave no answer: on a busy machine a second is short."""
+"""The timeout of the second question to ranks that gave no answer: on a busy machine a second is short."""
 
 SURVEY_S = 30.0
 """The timeout of asking many ranks. By the timeouts above, 1,000 frozen nodes take 24 s."""
@@ -213,7 +213,7 @@ class Watch:
         return answers
 
     def ask_twice(self, ranks: Iterable[int]) -> dict[int, RankAnswer]:
-        """Ask these ranks, and ask the live ranks that gave no answer once more, for AGAIN_S."""
+        """Ask these ranks, and for AGAIN_S once more those that gave no answer and may be alive."""
         answers = self.ask(ranks)
         again = self.ask([rank for rank, answer in answers.items() if _may_answer(answer)], AGAIN_S)
         return answers | {rank: answer for rank, answer in again.items() if answer.snapshot or _says_more(answer, answers[rank])}
@@ -248,7 +248,7 @@ class Watch:
         deadline = time.monotonic() + limit_s * 2 / 3
         reached = False
         for address in process.seen_from(self.processes[self.rank]) if process.port else ():
-            if reached or time.monotonic() > deadline:
+            if time.monotonic() > deadline:
                 break
             try:
                 plain = socket.create_connection((address, process.port), CONNECT_S)
@@ -256,15 +256,18 @@ class Watch:
                 if error.errno in (errno.EMFILE, errno.ENFILE):  # this rank's fault
                     return RankAnswer(None, False, UNASKED, process)
                 continue
-            with plain, contextlib.suppress(OSError, ValueError):
+            with plain:
                 plain.settimeout(limit_s / 3)
                 try:
                     reply = self._converse(plain, limit_s, relayed)
                 except TimeoutError:
-                    reached = True  # so its other addresses are not tried
+                    reached = True
+                    break
+                except (OSError, ValueError):  # it hangs up on a question that comes late, as from a busy rank
+                    reached = True
                     continue
-                if reply["rank"] == rank:
-                    return RankAnswer(reply, True, "", process)
+            if reply["rank"] == rank:
+                return RankAnswer(reply, True, "", process)
         return RankAnswer(None, reached, process_state(process), process)
 
     def _converse(self, plain: socket.socket, limit_s: float, relayed: Sequence[int]) -> dict[str, Any]:
@@ -284,10 +287,10 @@ class Watch:
 
 
 def _may_answer(answer: RankAnswer) -> bool:
-    """Return whether a rank that gave no answer may still give one."""
+    """Return whether a rank that gave no answer may still give one. On a busy machine even connecting can time out."""
     if answer.snapshot is not None or answer.process is None or not answer.process.port:
         return False
-    return answer.reached or answer.state not in ("", *STOPPED, "D", "X", "Z", "gone", LEFT, SILENT_HOST)
+    return answer.reached or answer.state not in (*STOPPED, "D", "X", "Z", "gone", LEFT)
 
 
 def _says_more(second: RankAnswer, first: RankAnswer) -> bool:

@@ -101,10 +101,9 @@ def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
         ({}, "T", False),
         ({}, "gone", False),
         ({"reached": True}, "", True),
-        ({}, "", False),
+        ({}, "", True),
         ({}, UNASKED, True),
-        ({}, SILENT_HOST, False),
-        ({"reached": True}, SILENT_HOST, True),
+        ({}, SILENT_HOST, True),
         ({"process": None}, "R", False),
         ({"snapshot": {}}, "R", False),
     ],
@@ -321,6 +320,16 @@ def test_a_rank_for_which_no_time_is_left_is_not_taken_for_dead(monkeypatch):
     answers = watching(3, lambda comm, watcher: watcher.ask_twice(range(3)))[0]
     assert [answer.state for answer in answers.values()] == [UNASKED] * 3
     assert not any(map(findings.seems_ended, answers.values()))
+
+
+def test_a_rank_that_hangs_up_on_a_late_question_is_not_taken_for_dead(monkeypatch):
+    def program(comm, watcher):
+        watcher.processes[1] = watcher.processes[1]._replace(pids="")  # as on another host, its state is unknown
+        return watcher.ask([1])[1] if comm.rank == 0 else None
+
+    monkeypatch.setattr(watch.Watch, "_answer_question", lambda watcher, peer: peer.sendall(bytes(keyed.DIGEST_BYTES)))
+    answer = watching(2, program)[0]
+    assert (answer.snapshot, answer.reached, findings.seems_ended(answer)) == (None, True, False)
 
 
 def test_a_rank_without_free_descriptors_takes_nobody_for_dead(monkeypatch):
