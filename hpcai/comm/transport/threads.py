@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
-import itertools
 import pickle
 import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm import rank_lists
 from hpcai.comm.launch.launcher import pretended_node
 from hpcai.comm.protocols import ALIGNMENT
+from hpcai.comm.transport import splitting, tree
 from hpcai.comm.watchdog import timeouts
 from hpcai.core.xp import Array
 from hpcai.errors import RankFailed, UsageError
 
 LANES = 7
 """The number of lanes: two for the ring, one for all-to-all beside it, four for messages (see message.py)."""
+
+SPLIT_TAG = -1
+"""The tag of the groups that `split` makes; a program's tags are not negative."""
 
 
 class World:
@@ -43,21 +47,31 @@ class World:
             release()
 
 
+class Mailbox(NamedTuple):
+    """The messages from one rank to another in one lane, and the receives that wait for them."""
+
+    messages: queue.SimpleQueue
+    receives: list[_Receive]
+
+
 class ThreadGroup:
     """State shared by the ranks of one communicator: a mailbox for each ordered pair and lane, a barrier, a table of values."""
 
     def __init__(self, size: int, world: World, ranks: Sequence[int] = ()):
         self.size, self.world, self.ranks = size, world, ranks or range(size)
-        pairs = list(itertools.product(range(size), range(size), range(LANES)))
-        self.mail: dict[tuple[int, ...], queue.SimpleQueue] = {pair: queue.SimpleQueue() for pair in pairs}
-        self.started: dict[tuple[int, ...], list[_Receive]] = {pair: [] for pair in pairs}
+        self._mailboxes: dict[tuple[int, int, int], Mailbox] = {}
         self.barrier = threading.Barrier(size)
         world.on_failure(self.barrier.abort)
         self.awaited: list[int | None] = [None] * size  # whose message each rank waits for
         self.met = [0] * size  # how often each rank has reached the barrier
         self.table: list[Any] = [None] * size
-        self.children: dict[int, ThreadGroup] = {}
-        self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}
+        self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}  # for which members are still to arrive
+        self.arrivals = 0
+
+    def mailbox(self, source: int, to: int, lane: int) -> Mailbox:
+        """Return the mailbox of a pair and lane. It is made at its first use, since most pairs exchange nothing."""
+        key = source, to, lane
+        return self._mailboxes.get(key) or self._mailboxes.setdefault(key, Mailbox(queue.SimpleQueue(), []))
 
 
 class _Sent:
@@ -73,8 +87,7 @@ class _Receive:
     def __init__(self, transport: ThreadTransport, source: int, lane: int, x: Array):
         """Append this receive to its mailbox's incomplete receives, which get the messages in order."""
         self.transport, self.source, self.x, self.complete = transport, source, x, False
-        pair = source, transport.rank, lane
-        self.mail, self.started = transport.group.mail[pair], transport.group.started[pair]
+        self.mail, self.started = transport.group.mailbox(source, transport.rank, lane)
         self.started.append(self)
 
     def done(self) -> bool:
@@ -129,12 +142,12 @@ class ThreadTransport:
         self.rank, self.size, self.ranks, self.group = rank, group.size, group.ranks, group
         self.timeout_s, self.waiting_since, self.waited_s = timeouts.timeout_s(), 0.0, 0.0
         self.expected: dict[Any, list[Any]] = {}
-        self.turns: dict[tuple[int, ...], int] = {}
+        self.turns: dict[tuple[Any, ...], int] = {}
         self.under_way = None
 
     def send(self, x: Array, to: int, lane: int = 0) -> _Sent:
         """Copy `x` into the mailbox of rank `to`."""
-        self.group.mail[self.rank, to, lane].put(x.copy())
+        self.group.mailbox(self.rank, to, lane).messages.put(x.copy())
         return _Sent()
 
     def receive(self, x: Array, source: int, lane: int = 0) -> _Receive:
@@ -144,6 +157,9 @@ class ThreadTransport:
     def exchange(self, value: Any) -> list[Any]:
         """Return every rank's value, pickled as over MPI, so that ranks share no objects."""
         return [pickle.loads(other) for other in self._gather(pickle.dumps(value))]
+
+    broadcast_object = tree.broadcast_object
+    allreduce_object = tree.allreduce_object
 
     def progress(self) -> None:
         """Do nothing: messages between threads need no progress."""
@@ -155,28 +171,22 @@ class ThreadTransport:
 
     def split(self, color: int | None, key: int) -> ThreadTransport | None:
         """Return a transport on a new group of the ranks with this color."""
-        entries = self._gather((color, key, self.rank))
-        if self.rank == 0:
-            self.group.children = {}
-            for c in {entry[0] for entry in entries if entry[0] is not None}:
-                ranks = [self.ranks[rank] for _, rank in sorted(p[1:] for p in entries if p[0] == c)]
-                self.group.children[c] = ThreadGroup(len(ranks), self.group.world, ranks)
-        self._meet()
-        if color is None:
-            return None
-        members = sorted((p[1], p[2]) for p in entries if p[0] == color)
-        return ThreadTransport(members.index((key, self.rank)), self.group.children[color])
+        members = splitting.find_split(self, color, key).members
+        return None if color is None else self.among(members, SPLIT_TAG)
 
     def among(self, members: Sequence[int], tag: int) -> ThreadTransport:
         """Return a transport on a new group of these members. The first member to arrive makes the group for the others."""
-        key = (*members, tag)
+        key = (members, tag) if isinstance(members, range) else (*members, tag)
         turn = self.turns[key] = self.turns.get(key, 0) + 1
         with self.group.world.lock:
-            if (*key, turn) not in self.group.subgroups:
-                ranks = [self.ranks[rank] for rank in members]
-                self.group.subgroups[*key, turn] = ThreadGroup(len(members), self.group.world, ranks)
-            subgroup = self.group.subgroups[*key, turn]
-        return ThreadTransport(list(members).index(self.rank), subgroup)
+            if (key, turn) not in self.group.subgroups:
+                ranks = rank_lists.take(self.ranks, members)
+                self.group.subgroups[key, turn] = ThreadGroup(len(members), self.group.world, ranks)
+            subgroup = self.group.subgroups[key, turn]
+            subgroup.arrivals += 1
+            if subgroup.arrivals == subgroup.size:
+                del self.group.subgroups[key, turn]
+        return ThreadTransport(members.index(self.rank), subgroup)
 
     def node_color(self) -> int:
         """Return 0, since all threads share memory, unless HPCAI_RANKS_PER_NODE simulates several nodes."""

@@ -7,6 +7,7 @@ then only makes communicators, reports failed ranks and counts the survivors' vo
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import pickle
 import time
 import weakref
@@ -17,12 +18,13 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import rank_lists
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.launch.launcher import pretended_node
 from hpcai.comm.protocols import start_expected
-from hpcai.comm.transport.mpi import library, reductions, ulfm
-from hpcai.comm.transport.mpi.freeing import DroppedCommunicators
+from hpcai.comm.transport import splitting, tree
+from hpcai.comm.transport.mpi import freeing, library, reductions, ulfm
 from hpcai.comm.transport.mpi.requests import AGREEMENT, MpiRequest
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.comm.transport.tls.route import Route, TlsRequest, meet, require_same_choice
@@ -34,14 +36,20 @@ from hpcai.errors import HpcaiError, LaunchError, RankFailed
 MESSAGE_BYTES = 1 << 30
 """Bytes of the longest library call: longer arrays are cut into pieces, since Open MPI rejects counts from 2**31 on."""
 
-INLINE_BYTES = 1024
-"""An exchanged value of up to this many bytes takes one message."""
+INLINE_BYTES = tree.INLINE_BYTES
+EXCHANGE_TAG = tree.LANE
 
 IDLE_REQUESTS = 1024
 """How many persistent requests are kept, each for the next message between the same buffer and peer."""
 
-ALARM_TAG, EXCHANGE_TAG, CONNECTING_TAG, ALARM_S = 32000, 31999, 31998, 3.0
-"""The tags of the messages that find the missing ranks, of exchanges and of first contact; the seconds that `missing` listens."""
+ALARM_TAG = 32000
+"""The tag of the messages that find the missing ranks."""
+
+ALARM_S = 3.0
+"""The seconds for which `missing` listens."""
+
+CONNECTING_TAG = 31998
+"""The tag of the first contact between ranks."""
 
 AGREEING_TAG = 31997
 """The tag of messages that compare calls."""
@@ -78,6 +86,7 @@ class MpiTransport:
         self.expected, self.under_way = self.family.expected, self.family.under_way
         self.timeout_s, self.waiting_since, self.waited_s = timeouts.timeout_s(), 0.0, 0.0
         self._was_split = False
+        self._node: int | None = None
         self.idle: dict[tuple[Any, ...], Any] = {}
         self.dropping: weakref.finalize | None = None
         self._key = np.empty(16, np.int64)
@@ -214,9 +223,12 @@ class MpiTransport:
         return sorted(set(range(self.size)) - waiting)
 
     def exchange(self, value: Any) -> list[Any]:
-        """Gather the pickled values by MPI_Iallgatherv."""
+        """Gather the pickled values by MPI_Iallgatherv.
+
+        If a rank fails in a collective of the library, the others may get garbage without an error; then messages serve.
+        """
         if ulfm.enabled() or self.route is not None:
-            return self._exchange_by_messages(value)
+            return tree.allgather_object(self, value)
         raw = np.frombuffer(pickle.dumps(value), np.uint8)
         lengths = np.empty(self.size, np.int64)
         self._run_collective(self.comm.Iallgather, np.array([raw.size]), lengths)
@@ -233,36 +245,8 @@ class MpiTransport:
         kept.append(pending.request)  # the request owns the counts
         pending.wait()
 
-    def _exchange_by_messages(self, value: Any) -> list[Any]:
-        """Exchange through rank 0, which pickles all values once, so that all ranks get the same list.
-
-        If a rank fails in a collective of the library, the other ranks may get garbage without an error.
-        """
-        raw = pickle.dumps(value)
-        if self.rank:
-            self._post(raw, 0)
-            return pickle.loads(self._take(0))
-        others = [pickle.loads(self._take(rank)) for rank in range(1, self.size)]
-        gathered = pickle.dumps([pickle.loads(raw), *others])
-        for rank in range(1, self.size):
-            self._post(gathered, rank)
-        return pickle.loads(gathered)
-
-    def _post(self, raw: bytes, to: int) -> None:
-        """Send the length and the first INLINE_BYTES bytes, and then the rest, if there is any."""
-        first = len(raw).to_bytes(8, "little") + raw[:INLINE_BYTES].ljust(INLINE_BYTES)
-        for part in (first, raw[INLINE_BYTES:]):
-            if part:
-                self.send(np.frombuffer(part, np.uint8), to, EXCHANGE_TAG).wait()
-
-    def _take(self, source: int) -> bytes:
-        first = np.empty(8 + INLINE_BYTES, np.uint8)
-        self.receive(first, source, EXCHANGE_TAG).wait()
-        length = int.from_bytes(first[:8].tobytes(), "little")
-        rest = np.empty(max(0, length - INLINE_BYTES), np.uint8)
-        if rest.size:
-            self.receive(rest, source, EXCHANGE_TAG).wait()
-        return (first[8:].tobytes() + rest.tobytes())[:length]
+    broadcast_object = tree.broadcast_object
+    allreduce_object = tree.allreduce_object
 
     def split(self, color: int | None, key: int) -> MpiTransport | None:
         """Split by MPI_Comm_split. If ranks may fail, check the resulting group against the ranks' colors and keys."""
@@ -271,27 +255,28 @@ class MpiTransport:
         if self._was_split:  # equal on all ranks
             self.family.dropped.free(self)
         self._was_split = True
-        members = [] if self.route is None else ranks_of_color(self.exchange((color, key)), color)
+        members = splitting.find_split(self, color, key).members
         with self.failing("a split"):
             new_comm = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
-            if color is None:
-                return None
-            ranks = [self.ranks[rank] for rank in members] or new_comm.allgather(self.ranks[self.rank])
-        return self._watched(new_comm, ranks, self.route_among(members, "split"))
+        return None if color is None else self._watched(self._child(new_comm, members, "split"))
 
-    def _watched(self, new_comm: Any, ranks: Sequence[int], route: Route | None, tag: int = -1) -> MpiTransport:
-        """Return a transport on a new communicator, which is freed when all its ranks have dropped the transport."""
-        transport = MpiTransport(new_comm, self.family, ranks, route)
-        transport.dropping = self.family.dropped.watch(transport, partial(_free, new_comm, transport.idle), tag)
-        return transport
+    def _child(self, new_comm: Any, members: Sequence[int], purpose: object) -> MpiTransport:
+        """Return a transport on a new communicator of these ranks."""
+        child = MpiTransport(new_comm, self.family, rank_lists.take(self.ranks, members), self.route_among(members, purpose))
+        child._node = self._node
+        return child
+
+    def _watched(self, child: MpiTransport, tag: int = -1) -> MpiTransport:
+        """Have the child's communicator freed when all its ranks have dropped the child, and return the child."""
+        free = partial(_free, child.comm, child.idle)
+        child.dropping = self.family.dropped.watch(child, freeing.digest_of(child.ranks, tag), child.size, free)
+        return child
 
     def _split_after_exchange(self, color: int | None, key: int) -> MpiTransport | None:
-        entries = self.exchange((color, key))
-        members = ranks_of_color(entries, color)
-        group = self.comm.Get_group().Incl(members)
-        colors = [entry[0] for entry in entries if entry[0] is not None]
+        members, largest = splitting.find_split(self, color, key)
+        group = self.comm.Get_group().Incl(list(members))
         with self.failing("a split"):
-            if len(colors) > len(set(colors)):
+            if largest > 1:
                 new_comm = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
             else:  # groups of one rank, made locally: Split would wait for ever if another rank failed, revoked or not
                 new_comm = None if color is None else self.comm.Create_group(group)
@@ -299,13 +284,13 @@ class MpiTransport:
             return None
         if self.MPI.Group.Compare(new_comm.Get_group(), group) != self.MPI.IDENT:
             raise RankFailed(f"another rank failed in a split, which came out wrong on rank {self.rank}")
-        return MpiTransport(new_comm, self.family, [self.ranks[rank] for rank in members], self.route_among(members, "split"))
+        return self._child(new_comm, members, "split")
 
     def among(self, members: Sequence[int], tag: int) -> MpiTransport:
         """Make the group by MPI_Comm_create_group."""
         with self.failing("the making of a group"):
             new_comm = self.comm.Create_group(self.comm.Get_group().Incl(members), tag)
-        transport = self._watched(new_comm, [self.ranks[rank] for rank in members], self.route_among(members, tag), tag)
+        transport = self._watched(self._child(new_comm, members, tag), tag)
         if not ulfm.enabled():
             self.family.dropped.free(transport)
         return transport
@@ -337,14 +322,19 @@ class MpiTransport:
         _free_all(self.idle)
 
     def node_color(self) -> int:
-        """Return the lowest rank that shares memory with this rank, or a negative number for a simulated node."""
-        lowest = self._lowest_on_node()  # on every rank, since only some may simulate nodes
+        """Return a number for this rank's node, negative for a simulated one. A first transport's first call is collective."""
+        if self._node is None:  # on every rank, since only some may simulate nodes
+            self._node = self._find_node()
         pretended = pretended_node(self.MPI.COMM_WORLD.rank)
-        return lowest if pretended is None else -1 - pretended
+        return self._node if pretended is None else -1 - pretended
 
-    def _lowest_on_node(self) -> int:
+    def _find_node(self) -> int:
+        """Return the lowest rank that shares memory with this one, as MPI says.
+
+        If ranks may fail, or nobody authenticates MPI's answer, return a hash of the machine's identifier instead.
+        """
         if ulfm.enabled() or self.route is not None:
-            return (hosts := self.exchange(boot_id())).index(hosts[self.rank])
+            return int.from_bytes(hashlib.sha256(boot_id().encode()).digest()[:7], "little")
         with self.failing("a split"):
             shared = self.comm.Split_type(self.MPI.COMM_TYPE_SHARED)
             shared.Set_errhandler(self.MPI.ERRORS_RETURN)
@@ -468,7 +458,7 @@ class Family:
     """
 
     def __init__(self) -> None:
-        self.dropped = DroppedCommunicators()
+        self.dropped = freeing.DroppedCommunicators()
         self.transports: weakref.WeakSet[MpiTransport] = weakref.WeakSet()
         self.releases: list[weakref.WeakMethod] = []
         self.expected: dict[Any, list[Any]] = {}
