@@ -81,7 +81,8 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
             found |= decoder.decode(Share(part, ids[start : start + step], 0), 0, 0).broken
         return found
 
-    broken = dict(sorted(item for found in survey(index, ranks, check, operator.or_, dict[int, Broken]()) for item in found.items()))
+    rounds = survey(index, ranks, check, operator.or_, dict[int, Broken]())
+    broken = dict(sorted(item for found in rounds for item in found.items()))
     firsts = np.array([*broken], np.int64)
     return [*broken.values()], ranges(firsts, firsts + np.array([part.samples for part in broken.values()], np.int64))
 
