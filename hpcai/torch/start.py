@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.distributed.rendezvous import _env_rendezvous_handler, _query_to_dict, _rendezvous_handlers
 
-from hpcai.comm import job, votes
+from hpcai.comm import descriptors, job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
@@ -57,8 +57,8 @@ def register() -> None:
     dist.Backend.register_backend("hpcai", _create, extended_api=True, devices=["cpu"])
     _rendezvous_handlers["env"] = _rendezvous
     dist.monitored_barrier = distributed_c10d.monitored_barrier = _monitored_barrier(dist.monitored_barrier)
-    launched = launch()
-    if launched.name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
+    if launch().name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
+        launched = job.position()
         values = launched.rank, launched.size, launched.local_rank, launched.local_size
         os.environ.update({name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)})
         _exported.append(True)
@@ -76,7 +76,7 @@ def _follow_part() -> None:
 
 def world_size() -> int:
     """Return the number of ranks that MPI gives this program, without starting MPI for a job of one program."""
-    return job.default().size if job.is_part() else launch().size
+    return job.default().size if job.is_part() else job.position().size
 
 
 def all_ranks() -> Communicator:
@@ -90,6 +90,8 @@ def all_ranks() -> Communicator:
         node = world.split_by_node()
         values = world.rank, world.size, node.rank, node.size
         os.environ.update({name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)})
+    elif _exported:  # before MPI started, some launchers' variables gave only an estimate
+        os.environ.update(LOCAL_RANK=str(launch().local_rank), LOCAL_WORLD_SIZE=str(launch().local_size))
     return world
 
 
@@ -246,17 +248,16 @@ def own_address(world: Communicator) -> str:
 
 def _allow_connections(ranks: int) -> None:
     """Raise this process's limit of open files, since the store takes one for each rank. Raises: LaunchError if it is too low."""
+    descriptors.make_room(ranks + descriptors.WANTED)
     needed = len(os.listdir("/proc/self/fd")) + ranks + STORE_FILES
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if needed > hard:
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if needed > limit:
         error = LaunchError(
             f"expected a limit of at least {needed:,} open files on rank 0, whose PyTorch store has a connection to each rank, "
-            f"got {hard:,}; raise the hard limit (ulimit -Hn), or start fewer ranks"
+            f"got {limit:,}; raise the hard limit (ulimit -Hn), or start fewer ranks"
         )
         error.everywhere = True
         raise error
-    if soft < 2 * needed:  # the program needs files too
-        resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft + needed, hard), hard))
 
 
 def _store(world: Communicator, timeout: timedelta) -> Any:

@@ -147,7 +147,7 @@ def test_a_run_interrupted_at_any_point_continues(tmp_path, ready, monkeypatch):
 
         def strike(*arguments, original=original):
             calls[0] -= 1
-            if calls[0] == 0:
+            if calls[0] <= 0:  # the other ranks end too
                 raise Killed
             return original(*arguments)
 

@@ -157,8 +157,10 @@ def test_rank_0_raises_its_limit_of_open_files_for_the_store_or_refuses(monkeypa
     monkeypatch.setattr(start.resource, "setrlimit", lambda kind, limit: limits.append(limit))
     monkeypatch.setattr(start.os, "listdir", lambda folder: ["open"] * 92)
     start._allow_connections(16)
+    assert len(limits) == 1
     start._allow_connections(2048)
+    assert 92 + 2048 + 256 < limits[-1][0] < 20_000
     start._allow_connections(19_900)
-    assert limits == [(1024, 20_000), (3172, 20_000), (20_000, 20_000)]
+    assert limits[-1] == (20_000, 20_000)
     with pytest.raises(LaunchError, match=r"at least 20,001 open files on rank 0, .* got 20,000"):
         start._allow_connections(19_901)

@@ -8,7 +8,6 @@ from typing import Any
 
 from hpcai.comm import job, votes
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.launch.launcher import launch
 from hpcai.errors import UsageError
 from hpcai.torch.horovod import stalls, timeline
 from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation
@@ -109,7 +108,7 @@ def init(comm: Any = None, process_sets: Sequence[ProcessSet] | str | None = Non
 
 def _chosen(comm: Any) -> Communicator:
     """Return the communicator of the ranks that `comm` selects."""
-    if hasattr(comm, "Get_size") and (comm.Get_size() < launch().size or job.is_part()):  # other ranks may never call hpcai
+    if hasattr(comm, "Get_size") and (comm.Get_size() < job.position().size or job.is_part()):  # other ranks may never call hpcai
         return job.default(comm)
     world = job.default()
     ranks = comm.allgather(world.rank) if hasattr(comm, "allgather") else list(comm or range(world.size))
