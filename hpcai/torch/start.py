@@ -39,8 +39,8 @@ TAGS = 1 << 15
 STORE_FILES = 8
 """The descriptors that PyTorch's store takes besides those of its connections."""
 
-_exported: list[bool] = []
-"""Not empty if `register` has set RANK_VARIABLES."""
+_exported: list[tuple[int, int]] = []
+"""If `register` has set RANK_VARIABLES, the local rank and size that they got from the launcher."""
 
 _last_default: list[GroupMessages] = []
 """The messages of the last default group, if there was one."""
@@ -61,7 +61,7 @@ def register() -> None:
         launched = job.position()
         values = launched.rank, launched.size, launched.local_rank, launched.local_size
         os.environ.update({name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)})
-        _exported.append(True)
+        _exported.append((launched.local_rank, launched.local_size))
         job.after_first_given.append(_follow_part)
         _follow_part()
 
@@ -90,9 +90,18 @@ def all_ranks() -> Communicator:
         node = world.split_by_node()
         values = world.rank, world.size, node.rank, node.size
         os.environ.update({name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)})
-    elif _exported:  # before MPI started, some launchers' variables gave only an estimate
-        os.environ.update(LOCAL_RANK=str(launch().local_rank), LOCAL_WORLD_SIZE=str(launch().local_size))
+    elif _exported:
+        _correct_local_variables()
     return world
+
+
+def _correct_local_variables() -> None:
+    """Replace the launcher's estimate of the local rank and size by MPI's numbers, once, if these differ."""
+    launched = launch()
+    local = launched.local_rank, launched.local_size
+    if _exported != [local]:
+        _exported[:] = [local]
+        os.environ.update(LOCAL_RANK=str(launched.local_rank), LOCAL_WORLD_SIZE=str(launched.local_size))
 
 
 def resolved(timeout: timedelta) -> timedelta:

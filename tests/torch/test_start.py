@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -164,3 +165,14 @@ def test_rank_0_raises_its_limit_of_open_files_for_the_store_or_refuses(monkeypa
     assert limits[-1] == (20_000, 20_000)
     with pytest.raises(LaunchError, match=r"at least 20,001 open files on rank 0, .* got 20,000"):
         start._allow_connections(19_901)
+
+
+def test_an_estimated_local_size_is_corrected_once(monkeypatch):
+    monkeypatch.setattr(start, "_exported", [(1, 4)])
+    monkeypatch.setattr(start, "launch", lambda: SimpleNamespace(local_rank=1, local_size=3))
+    monkeypatch.setattr(start.os, "environ", {})
+    start._correct_local_variables()
+    assert start.os.environ == {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "3"}
+    start.os.environ["LOCAL_RANK"] = "the program's"
+    start._correct_local_variables()
+    assert start.os.environ["LOCAL_RANK"] == "the program's"
