@@ -55,10 +55,14 @@ class FrequentFeatures(NamedTuple):
 
 
 class SparseRows:
-    """Selected rows of a matrix as `dataset.Samples`. x: (b, longest row) cells; shorter rows are padded with zeros."""
+    """Selected rows of a matrix as `dataset.Samples`. x: (b, longest row) cells; shorter rows are padded with zeros.
+
+    is_shared: whether other ranks read the same memory, so that the matrix must not change.
+    """
 
     def __init__(self, matrix: CsrMatrix, index: Array):
         self.matrix, self.index = matrix, index
+        self.is_shared = False
         self.longest = max(1, int(np.diff(matrix.starts).max()))
 
     def __len__(self) -> int:
@@ -67,6 +71,8 @@ class SparseRows:
     @functools.cached_property
     def frequent(self) -> FrequentFeatures:
         """The frequent features. Their cells move to the front of each row of the matrix, where order has no meaning."""
+        if self.is_shared:
+            self.matrix = self.matrix._replace(cells=self.matrix.cells.copy())
         cells, starts, _ = self.matrix
         features, values = unpacked(cells[np.random.default_rng(0).integers(0, len(cells), SAMPLED_CELLS)])
         cells_per_row = len(cells) / (len(starts) - 1)

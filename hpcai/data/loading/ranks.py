@@ -221,6 +221,7 @@ class NodeMemory:
         self.alone: int = ranks.allreduce_object(own_bit, operator.or_)  # the node's first rank keeps the file open until here
         self.group = self.sharing(members) if shares else (ranks.rank,)
         self.is_whole = len(self.group) == ranks.size
+        self._is_root = ranks.rank == 0
         self._handle = handle if shares else -1
         self._bytes = np.empty(0, np.uint8)
 
@@ -229,6 +230,17 @@ class NodeMemory:
         if not self.alone:
             return members
         return tuple(member for member in members if not self.alone >> member & 1)
+
+    def warn_if_private(self, what: str) -> None:
+        """Warn on rank 0, once in a process, if some ranks cannot share. what: the data that they then hold."""
+        if self.alone and self._is_root and not _has_warned.is_set():
+            _has_warned.set()
+            print(
+                f"hpcai: warning: {mapping.FOLDER} is too small or not shared, so "
+                f"{counted(self.alone.bit_count(), 'rank holds', 'ranks hold')} {what} in private memory",
+                file=sys.stderr,
+                flush=True,
+            )
 
     def array(self, size: int) -> Array:
         """Return `size` bytes, at the same place as those of earlier calls. Memory is taken only for the bytes in use.
@@ -266,8 +278,7 @@ def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: 
     writes = shared.group[0] == ranks.rank
     if shared.alone:
         ranks.on_all(lambda: _require_room_for_copies(ranks, shared, nbytes))
-        if ranks.rank == 0:
-            _warn_of_copies(shared.alone.bit_count(), nbytes)
+        shared.warn_if_private(f"a copy of {in_bytes(nbytes)} each")
 
     def allocate() -> Array:
         target = shared.array(nbytes)
@@ -293,17 +304,6 @@ def _require_room_for_copies(ranks: LoaderRanks, shared: NodeMemory, nbytes: int
             f"expected room for {in_bytes(nbytes)} in {mapping.FOLDER} of {os.uname().nodename}, or for "
             f"{counted(copies, 'copy', 'copies')} in its memory, got {in_bytes(free)} of free memory; "
             f"enlarge {mapping.FOLDER}, or start fewer ranks on a node"
-        )
-
-
-def _warn_of_copies(ranks_alone: int, nbytes: int) -> None:
-    if not _has_warned.is_set():
-        _has_warned.set()
-        print(
-            f"hpcai: warning: {mapping.FOLDER} is too small or not shared, so {in_bytes(nbytes)} that a node would hold once "
-            f"are copied to {counted(ranks_alone, 'rank')}",
-            file=sys.stderr,
-            flush=True,
         )
 
 

@@ -38,6 +38,7 @@ class SampleStore:
     def __init__(self, ranks: LoaderRanks, columns: Sequence[FileColumn], bytes_per_rank: int, limit: int):
         self._ranks, self._columns, self._limit = ranks, columns, limit
         self._memory = NodeMemory(ranks, bytes_per_rank)
+        self._memory.warn_if_private("samples, which other ranks must fetch by messages,")
         self.is_shared = self._memory.is_whole
         """Whether every rank addresses all rows, so that `fetch` is not collective."""
         self._has_cells = any(column.kind != "numbers" for column in columns)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 from collections.abc import Callable, Generator, Hashable, Sequence
 from typing import Any, NamedTuple
 
@@ -54,8 +55,9 @@ Convert = Callable[[dict[str, Array]], tuple[Array, Array]]
 class TrainingWishes(NamedTuple):
     """The options of a run that decide how columns become samples.
 
-    keeps_integers: whether whole numbers other than bytes reach the model as they are. tokens: for token files. window: that of
-    the resumed run. inputs: the columns of numbers that an earlier model takes, in its order.
+    keeps_integers: whether whole numbers other than bytes reach the model as they are. tokens: for token files, returns the
+    tokenizer; only rank 0 calls it. window: that of the resumed run. inputs: the columns of numbers that an earlier model takes,
+    in its order.
     """
 
     name: str
@@ -63,7 +65,7 @@ class TrainingWishes(NamedTuple):
     label: str | None = None
     task: str | None = None
     keeps_integers: bool = False
-    tokens: Tokens | None = None
+    tokens: Callable[[], Tokens] | None = None
     window: int | None = None
     inputs: Sequence[str] = ()
 
@@ -145,8 +147,10 @@ def dataset_of(loaders: Sequence[Loader], wishes: TrainingWishes) -> Dataset:
         return label, inputs, unused, _features(first, inputs), first[label]
 
     probe = np.arange(min(PROBED, len(train)))
-    if wishes.tokens is not None:
-        dataset = _of_tokens(parts, wishes.tokens, wishes.name, ranks.on_root(lambda: train.values(probe)[TOKENS]))
+    if (tokens := wishes.tokens) is not None:
+        dataset = ranks.on_root(lambda: _of_tokens(tokens(), wishes.name, train.values(probe)[TOKENS]))
+        for part in parts:
+            part.convert = functools.partial(_token_windows, wishes.name, dataset.classes)
     else:
         dataset = _of_columns(parts, wishes, *ranks.on_root(lambda: described(train.values(probe))))
     ranks.on_root(lambda: [len(part.take(np.zeros(1, np.int64))) for part in parts])
@@ -174,19 +178,19 @@ def _empty(name: str, shape: tuple[int, ...], classes: int) -> Dataset:
     return Dataset(name, rows, labels, rows, labels, shape, classes)
 
 
-def _of_tokens(parts: Sequence[LoadedSamples], tokens: Tokens, name: str, first: Array) -> Dataset:
-    """Return the data set of token files. first: the first training samples."""
+def _token_windows(name: str, vocabulary: int, values: dict[str, Array]) -> tuple[Array, Array]:
+    """Return the tokens that a model sees, and those that follow them."""
+    windows = values[TOKENS].astype(np.int64)
+    if windows.size and not 0 <= windows.min() <= windows.max() < vocabulary:
+        wrong = windows.min() if windows.min() < 0 else windows.max()
+        raise DataError(f"{name}: expected tokens from 0 to below the tokenizer's {vocabulary:,}, got {wrong:,}")
+    return np.ascontiguousarray(windows[:, :-1]), np.ascontiguousarray(windows[:, 1:])
 
-    def convert(values: dict[str, Array]) -> tuple[Array, Array]:
-        windows = values[TOKENS].astype(np.int64)
-        if windows.size and not 0 <= windows.min() <= windows.max() < tokens.size:
-            wrong = windows.min() if windows.min() < 0 else windows.max()
-            raise DataError(f"{name}: expected tokens from 0 to below the tokenizer's {tokens.size:,}, got {wrong:,}")
-        return np.ascontiguousarray(windows[:, :-1]), np.ascontiguousarray(windows[:, 1:])
 
-    for part in parts:
-        part.convert = convert
-    x, context = convert({TOKENS: first})[0].reshape(-1), first.shape[1] - 1
+def _of_tokens(tokens: Tokens, name: str, first: Array) -> Dataset:
+    """Return the data set of token files, without samples. first: the first training samples."""
+    x = _token_windows(name, tokens.size, {TOKENS: first})[0].reshape(-1)
+    context = first.shape[1] - 1
     return _empty(name, (context,), tokens.size)._replace(
         context=context,
         bytes_a_token=max(1, len(tokens.decode(x.tolist()).encode())) / len(x),

@@ -20,8 +20,9 @@ from hpcai.comm.communicator import Communicator
 from hpcai.data import arrays, augment, chat, conversations, older, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents, as_checkpoint_read, changed, contents, with_checkpoint_scale
-from hpcai.data.loading.ranks import SHARED_BYTES, broadcast_to_nodes
+from hpcai.data.loading.ranks import SHARED_BYTES, CommunicatorRanks, broadcast_to_nodes
 from hpcai.data.options import DataOptions
+from hpcai.data.sparse import SparseRows
 from hpcai.data.text import BYTES, FILE, Tokens, of_file
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.data.validation import Validation
@@ -246,18 +247,19 @@ def chat_template(options: Options) -> chat.ChatTemplate | None:
 def broadcast_dataset(comm: Communicator, load: Callable[[], Dataset], elsewhere: Callable[[], Dataset] | None = None) -> Dataset:
     """Load the data set on rank 0 and broadcast it, so that one process reads the files and all ranks raise the same error.
 
-    Collective. Objects that produce samples are not sent: every other rank makes its own by calling `elsewhere`, by default
-    `load`. The ranks of a node hold one copy of large arrays.
+    Collective. The ranks of a node hold one copy of large arrays and of sparse rows. Other objects that produce samples are not
+    sent: every other rank makes its own by calling `elsewhere`, by default `load`.
     """
     loaded: list[Dataset] = []
 
-    def describe() -> tuple[Dataset, bool]:
+    def describe() -> tuple[Dataset, bool, bool]:
         dataset = load()
         loaded.append(dataset if dataset.contents else dataset._replace(contents=contents(dataset)))
         empty: dict[str, Any] = {name: (array.shape, array.dtype) for name, array in _arrays(loaded[0]).items()}
-        return loaded[0]._replace(samples=None, **empty), dataset.samples is not None
+        is_sparse = dataset.samples is not None and all(isinstance(part, SparseRows) for part in dataset.samples)
+        return loaded[0]._replace(samples=None, **empty), dataset.samples is not None, is_sparse
 
-    described, has_samples = comm.on_root(describe)
+    described, has_samples, is_sparse = comm.on_root(describe)
     received: dict[str, Any] = {}
     for name, (shape, dtype) in _arrays(described).items():
         array = np.require(_arrays(loaded[0])[name], requirements=["C", "W"]) if loaded else None
@@ -265,7 +267,13 @@ def broadcast_dataset(comm: Communicator, load: Callable[[], Dataset], elsewhere
             received[name] = broadcast_to_nodes(comm, array, shape, dtype)
         else:
             received[name] = comm.broadcast(np.empty(shape, dtype) if array is None else array)
-    samples = _samples(comm, lambda: loaded[0] if loaded else (elsewhere or load)()) if has_samples else None
+    samples = None
+    if is_sparse:
+        samples = CommunicatorRanks(comm).share(lambda: loaded[0].samples)
+        for part in samples or ():
+            part.is_shared = comm.size > 1
+    elif has_samples:
+        samples = _samples(comm, lambda: loaded[0] if loaded else (elsewhere or load)())
     return described._replace(samples=samples, **received)
 
 
@@ -355,6 +363,8 @@ def prepare(options: Options, ranks: int, opened: Dataset | None = None) -> Data
         base_model.require(options, parts.build_model(options, dataset))
     if options.teacher:
         teacher.require(options, dataset, parts.build_model(options, dataset))
+    if options.strategy == "hogwild" and dataset.samples and isinstance(dataset.samples[0], SparseRows):
+        _ = dataset.samples[0].frequent  # this reorders the cells; later each rank would need a copy for that
     for note in filter(None, (*dataset.notes, small_table.note(options, dataset))):
         print(note if note.startswith(" ") else f"hpcai: {note}", file=sys.stderr)
     for warning in dataset.warnings:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import sys
 import warnings
@@ -49,7 +50,7 @@ def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def dataset(options: Options, comm: Communicator, tokens: Callable[[], Tokens]) -> Dataset | None:
-    """Return the data set if the ranks read it together, else None. Collective. tokens: returns the run's tokenizer.
+    """Return the data set if the ranks read it together, else None. Collective. tokens: returns the run's tokenizer, on rank 0.
 
     Raises: UsageError, DataError, on all ranks.
     """
@@ -65,11 +66,8 @@ def dataset(options: Options, comm: Communicator, tokens: Callable[[], Tokens]) 
         raise UsageError("ignore_columns: expected none with loaders; give each loader ignore=")
     if loaders and loaders[0].feed.index.format.options.context:
         raise UsageError("for token files give fit data='token-files:PATH', with tokenizer= and context=, in place of loaders")
-    tokenizer = comm.on_all(tokens) if sources.form_of(options.data) == "text" else None
-    if tokenizer is BYTES:
-        raise UsageError(f"--data {options.data}: expected the tokenizer that made the files; give --tokenizer FILE")
-    if tokenizer is not None:
-        comm.on_root(lambda: _require_one_tokenizer(options))
+    tokenizer = functools.cache(tokens) if sources.form_of(options.data) == "text" else None
+    vocabulary = comm.on_root(lambda: _vocabulary(options, tokenizer())) if tokenizer else 0
     resumed, parent = comm.on_root(lambda: _earlier(options))
     wishes = training.TrainingWishes(
         name=own_name.short_name(options.data),
@@ -81,7 +79,7 @@ def dataset(options: Options, comm: Communicator, tokens: Callable[[], Tokens]) 
         window=(resumed.get("data") or {}).get(training.WINDOW),
         inputs=((resumed or parent).get("encoding") or {}).get(training.INPUTS, ()),
     )
-    return training.dataset_of(loaders or _open(options, comm, tokenizer), wishes)
+    return training.dataset_of(loaders or _open(options, comm, vocabulary), wishes)
 
 
 def _earlier(options: Options) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -92,6 +90,14 @@ def _earlier(options: Options) -> tuple[dict[str, Any], dict[str, Any]]:
     with contextlib.suppress(CheckpointError, OSError):
         parent = finding.newest(source).meta if source else {}
     return resumed, parent
+
+
+def _vocabulary(options: Options, tokens: Tokens) -> int:
+    """Return the number of tokens that token files may use. Raises: UsageError without their tokenizer."""
+    if tokens is BYTES:
+        raise UsageError(f"--data {options.data}: expected the tokenizer that made the files; give --tokenizer FILE")
+    _require_one_tokenizer(options)
+    return tokens.size
 
 
 def _require_one_tokenizer(options: Options) -> None:
@@ -111,11 +117,15 @@ def _require_one_tokenizer(options: Options) -> None:
         )
 
 
-def _open(options: Options, comm: Communicator, tokens: Tokens | None) -> list[Loader]:
-    """Return the loaders for training, testing and maybe validation of --data KIND:PATH. Collective."""
+def _open(options: Options, comm: Communicator, vocabulary: int) -> list[Loader]:
+    """Return the loaders for training, testing and maybe validation of --data KIND:PATH. Collective.
+
+    vocabulary: for token files, the size of the tokenizer; else 0.
+    """
     from hpcai.data.loading.loader import loader, splits_of
 
-    place, context = sources.place_of(options.data, options.data_dir), tokens and options.context
+    place = sources.place_of(options.data, options.data_dir)
+    context = options.context if vocabulary else None
     splits = comm.on_root(lambda: splits_of(place, context))
     if not splits:
         raise DataError(
@@ -124,8 +134,8 @@ def _open(options: Options, comm: Communicator, tokens: Tokens | None) -> list[L
         )
     settings: dict[str, Any] = {"memory": options.data_memory, "skip_broken": options.skip_broken, "context": context}
     settings["ignore"] = options.ignore_columns
-    if tokens is not None:
-        settings["token_dtype"] = "uint16" if tokens.size <= 1 << 16 else "uint32"
+    if vocabulary:
+        settings["token_dtype"] = "uint16" if vocabulary <= 1 << 16 else "uint32"
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "skipped ")  # the run prints the data set's warnings
         chosen = [split for split in ("train", "test", "validation") if split in splits]

@@ -1,6 +1,7 @@
 """What a loader costs with many ranks on a node, and with many nodes."""
 
 import collections
+import re
 import subprocess
 import sys
 import threading
@@ -97,7 +98,7 @@ def test_ranks_that_cannot_share_get_copies_and_one_warning(source, monkeypatch,
 
     assert files.merged(on_nodes("ababab", program)) == epochs(files.alone(source, 16))
     (line,) = capfd.readouterr().err.splitlines()
-    assert f"are copied to {len(lacking)} rank" in line
+    assert re.search(f"so {len(lacking)} ranks? holds? a copy of", line)
 
 
 @pytest.mark.parametrize("free, fits", [(2400, True), (2399, False)])

@@ -6,11 +6,13 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.data.loading import ranks
 from hpcai.errors import UsageError
 from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.setup import data
+from tests.nodes import on_nodes
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -124,3 +126,23 @@ def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monke
         assert (after.data.scale, after.data.classes) == (before.data.scale, before.data.classes)
     assert after.data.encoding["label"]["values"] == [1, 2]
     assert hpcai.fit("softmax", source, steps=1, **options, run_dir=str(tmp_path / "new")).data.classes == 3
+
+
+def test_sparse_rows_are_read_once_and_held_once_a_node(tmp_path, monkeypatch):
+    monkeypatch.setattr(ranks, "SHARED_BYTES", 1)
+    (tmp_path / "a.svm").write_text("".join(f"{i % 2} {1 + i}:1 {50 + i % 2}:2\n" for i in range(40)))
+    chosen = parser.parse(["--data", f"svmlight:{tmp_path / 'a.svm'}", "--model", "logistic"])
+    readers = []
+
+    def program(comm):
+        return data.broadcast_dataset(comm, lambda: readers.append(comm.rank) or data.load_local(chosen)).samples[0]
+
+    rows = on_nodes("abab", program)
+    assert readers == [0]
+    expected = data.load_local(chosen).samples[0].take(np.arange(32))[0].tolist()
+    assert [part.take(np.arange(32))[0].tolist() for part in rows] == [expected] * 4
+    cells = rows[0].matrix.cells
+    assert len(rows[0].frequent.heads) == 40
+    assert not np.shares_memory(rows[0].matrix.cells, cells)  # the reordered cells are its own
+    cells[0] = -1
+    assert [part.matrix.cells[0] == -1 for part in rows[1:]] == [False, True, False]
