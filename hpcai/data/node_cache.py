@@ -26,9 +26,9 @@ from typing import IO, Any
 import numpy as np
 import xxhash
 
-import hpcai
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.core.text import in_bytes
+from hpcai.core.version import __version__
 from hpcai.core.xp import Array
 
 MIN_BYTES = 1 << 20
@@ -76,7 +76,7 @@ def once_per_node(function: Callable[..., Array], *arguments: Any, nbytes: int) 
 
 def _name(function: Callable[..., Array], arguments: tuple[Any, ...]) -> str:
     """Return the name of a call's socket. Other jobs on the node may run other versions, whose results may differ."""
-    parts = [hpcai.__version__, np.__version__, function.__module__, function.__qualname__]
+    parts = [__version__, np.__version__, function.__module__, function.__qualname__]
     for argument in arguments:
         is_array = isinstance(argument, np.ndarray)
         parts.append(xxhash.xxh3_128_hexdigest(argument) if is_array else str(argument))

@@ -25,6 +25,7 @@ from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment
+from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch import background, ended_groups, ended_peers, versions
 from hpcai.torch.calls import refusals_as_invalid_call
@@ -262,8 +263,8 @@ def _allow_connections(ranks: int) -> None:
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if needed > limit:
         error = LaunchError(
-            f"expected a limit of at least {needed:,} open files on rank 0, whose PyTorch store has a connection to each rank, "
-            f"got {limit:,}; raise the hard limit (ulimit -Hn), or start fewer ranks"
+            f"expected a limit of at least {counted(needed, 'open file')} on rank 0, whose PyTorch store has a connection to "
+            f"each rank, got {limit:,}; raise the hard limit (ulimit -Hn), or start fewer ranks"
         )
         error.everywhere = True
         raise error

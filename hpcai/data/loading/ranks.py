@@ -10,7 +10,7 @@ import pickle
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar
 
@@ -49,7 +49,7 @@ class LoaderRanks:
     layout = NodeLayout([0])
 
     @property
-    def node_ranks(self) -> tuple[int, ...]:
+    def node_ranks(self) -> Sequence[int]:
         """The ranks of this rank's node. Not collective."""
         return self.layout.nodes[self.layout.node_of(self.rank)]
 
@@ -198,7 +198,7 @@ def _pack(value: Any) -> _PackedValue:
     return _PackedValue(head, spans, nbytes, content)
 
 
-class NodeMemory:
+class NodeBuffer:
     """Bytes that the ranks of each node share. Collective.
 
     A rank that cannot share, as where /dev/shm has no room for `bytes_per_rank`, has bytes of its own.
@@ -225,7 +225,7 @@ class NodeMemory:
         self._handle = handle if shares else -1
         self._bytes = np.empty(0, np.uint8)
 
-    def sharing(self, members: tuple[int, ...]) -> tuple[int, ...]:
+    def sharing(self, members: Sequence[int]) -> Sequence[int]:
         """Return those of a node's ranks that have the node's bytes."""
         if not self.alone:
             return members
@@ -274,7 +274,7 @@ def broadcast_to_nodes(comm: Communicator, source: Array | None, shape: tuple[in
 
 
 def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: int) -> Array:
-    shared = NodeMemory(ranks, nbytes // len(ranks.node_ranks))
+    shared = NodeBuffer(ranks, nbytes // len(ranks.node_ranks))
     writes = shared.group[0] == ranks.rank
     if shared.alone:
         ranks.on_all(lambda: _require_room_for_copies(ranks, shared, nbytes))
@@ -294,7 +294,7 @@ def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: 
     return target
 
 
-def _require_room_for_copies(ranks: LoaderRanks, shared: NodeMemory, nbytes: int) -> None:
+def _require_room_for_copies(ranks: LoaderRanks, shared: NodeBuffer, nbytes: int) -> None:
     """Raise DataError if the copies of this node do not fit, since Linux would kill a rank without a message."""
     sharing = len(shared.sharing(ranks.node_ranks))
     copies = len(ranks.node_ranks) - max(0, sharing - 1)

@@ -21,7 +21,7 @@ from hpcai.data.loading import columns as forms
 from hpcai.data.loading import lazy_arrow
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.index import Broken
-from hpcai.data.loading.ranks import ALIGNMENT, LoaderRanks, NodeMemory
+from hpcai.data.loading.ranks import ALIGNMENT, LoaderRanks, NodeBuffer
 from hpcai.data.loading.reading import INTACT, ReadAhead, ReadPlan
 from hpcai.errors import DataError
 
@@ -37,7 +37,7 @@ class SampleStore:
 
     def __init__(self, ranks: LoaderRanks, columns: Sequence[FileColumn], bytes_per_rank: int, limit: int):
         self._ranks, self._columns, self._limit = ranks, columns, limit
-        self._memory = NodeMemory(ranks, bytes_per_rank)
+        self._memory = NodeBuffer(ranks, bytes_per_rank)
         self._memory.warn_if_private("samples, which other ranks must fetch by messages,")
         self.is_shared = self._memory.is_whole
         """Whether every rank addresses all rows, so that `fetch` is not collective."""
