@@ -19,12 +19,13 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.distributed.rendezvous import _env_rendezvous_handler, _query_to_dict, _rendezvous_handlers
 
-from hpcai.comm import job, votes
+from hpcai.comm import descriptors, job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment
+from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch import background, ended_groups, ended_peers, versions
 from hpcai.torch.calls import refusals_as_invalid_call
@@ -39,8 +40,8 @@ TAGS = 1 << 15
 STORE_FILES = 8
 """The descriptors that PyTorch's store takes besides those of its connections."""
 
-_exported: list[bool] = []
-"""Not empty if `register` has set RANK_VARIABLES."""
+_exported: list[tuple[int, int]] = []
+"""If `register` has set RANK_VARIABLES, the local rank and size that they got from the launcher."""
 
 _last_default: list[GroupMessages] = []
 """The messages of the last default group, if there was one."""
@@ -57,11 +58,11 @@ def register() -> None:
     dist.Backend.register_backend("hpcai", _create, extended_api=True, devices=["cpu"])
     _rendezvous_handlers["env"] = _rendezvous
     dist.monitored_barrier = distributed_c10d.monitored_barrier = _monitored_barrier(dist.monitored_barrier)
-    launched = launch()
-    if launched.name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
+    if launch().name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
+        launched = job.position()
         values = launched.rank, launched.size, launched.local_rank, launched.local_size
         os.environ.update({name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)})
-        _exported.append(True)
+        _exported.append((launched.local_rank, launched.local_size))
         job.after_first_given.append(_follow_part)
         _follow_part()
 
@@ -76,7 +77,7 @@ def _follow_part() -> None:
 
 def world_size() -> int:
     """Return the number of ranks that MPI gives this program, without starting MPI for a job of one program."""
-    return job.default().size if job.is_part() else launch().size
+    return job.default().size if job.is_part() else job.position().size
 
 
 def all_ranks() -> Communicator:
@@ -90,7 +91,18 @@ def all_ranks() -> Communicator:
         node = world.split_by_node()
         values = world.rank, world.size, node.rank, node.size
         os.environ.update({name: str(number) for name, number in zip(RANK_VARIABLES, values, strict=True)})
+    elif _exported:
+        _correct_local_variables()
     return world
+
+
+def _correct_local_variables() -> None:
+    """Replace the launcher's estimate of the local rank and size by MPI's numbers, once, if these differ."""
+    launched = launch()
+    local = launched.local_rank, launched.local_size
+    if _exported != [local]:
+        _exported[:] = [local]
+        os.environ.update(LOCAL_RANK=str(launched.local_rank), LOCAL_WORLD_SIZE=str(launched.local_size))
 
 
 def resolved(timeout: timedelta) -> timedelta:
@@ -246,17 +258,16 @@ def own_address(world: Communicator) -> str:
 
 def _allow_connections(ranks: int) -> None:
     """Raise this process's limit of open files, since the store takes one for each rank. Raises: LaunchError if it is too low."""
+    descriptors.make_room(ranks + descriptors.WANTED)
     needed = len(os.listdir("/proc/self/fd")) + ranks + STORE_FILES
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if needed > hard:
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if needed > limit:
         error = LaunchError(
-            f"expected a limit of at least {needed:,} open files on rank 0, whose PyTorch store has a connection to each rank, "
-            f"got {hard:,}; raise the hard limit (ulimit -Hn), or start fewer ranks"
+            f"expected a limit of at least {counted(needed, 'open file')} on rank 0, whose PyTorch store has a connection to "
+            f"each rank, got {limit:,}; raise the hard limit (ulimit -Hn), or start fewer ranks"
         )
         error.everywhere = True
         raise error
-    if soft < 2 * needed:  # the program needs files too
-        resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft + needed, hard), hard))
 
 
 def _store(world: Communicator, timeout: timedelta) -> Any:
