@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import sys
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
@@ -68,13 +69,17 @@ VARIABLES: dict[str, Variable] = {
     "EXECUTOR": _one_of("auto", "python"),
     "DATA": _TEXT,
     "ENCRYPT": _one_of("0", "1"),
+    "FIRST_JOB": _TEXT,
     "GPU_MPI": _one_of("auto", "0", "1"),
     "IDENTITY": _TEXT,
     "INTERFACE": _TEXT,
     "JOB_KEY_FILE": _TEXT,
     "KERNELS": _one_of("required"),
     "LANES": _one_of(*LANES),
-    "LAUNCHER": _one_of("auto", "srun-pmix", "srun-pmi2", "mpirun"),
+    "LAUNCHER": Variable(
+        lambda text: re.fullmatch(r"auto|srun(-[a-z][a-z0-9_]*)?|mpirun|pals", text) is not None,
+        "auto, srun, srun-PLUGIN (as srun-pmix or srun-pmi2), mpirun or pals",
+    ),
     "LAUNCHER_OPTIONS": _TEXT,
     "LOSSLESS": _one_of("auto", "0", "1"),
     "NODE": _one_of("0", "1"),
@@ -84,8 +89,10 @@ VARIABLES: dict[str, Variable] = {
     ),
     "RANKS_PER_NODE": _count(1),
     "REACH": _one_of("0", "1"),
+    "RESTARTS": _count(0),
     "SITE": _TEXT,
     "STAGED_BYTES": _count(0),
+    "SWEEP_INDEX": _count(0),
     "TIMEOUT_S": Variable(_is_timeout, VALID_TIMEOUTS),
     "ZERO_COPY": _one_of("0", "1"),
     # For the project's own tests.

@@ -1,1 +1,1 @@
-"""`python -m hpcai.submit`: writes a batch script for Slurm, checks it before it is queued, submits it and follows its log."""
+"""`python -m hpcai.submit`: writes a batch script for Slurm or PBS, checks it, submits it and follows its log."""

@@ -3,6 +3,7 @@
     python -m hpcai.submit --nodes 2 --ranks-per-node 4 --time 1:00:00 -- --data fashion-mnist --model cnn --epochs 50
     python -m hpcai.submit --sweep lr=0.1,0.01 --sweep seed=0,1,2 -- --optimizer sgd    # an array of six runs
     python -m hpcai.submit --nodes 2 -- my_script.py --my-option 3                      # your own program
+    python -m hpcai.submit --scheduler pbs --account A --qsub='-l filesystems=home' -- --epochs 50
 
 After -- come the options of hpcai.train. Options with which the run would fail are rejected before the job is queued. The job
 goes on from its newest checkpoint, and asks for another allocation when its time is up, it is pre-empted, or a node fails.
@@ -13,10 +14,11 @@ Your own program (FILE.py, -m MODULE or an executable) gets USR1 before the time
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import sys
 import sysconfig
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,7 +27,9 @@ from hpcai.core.arguments import Parser, local_path, whole_number
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import bash, checks, script, slurm, sweep
+from hpcai.submit import checks, gpus, launchers, schedulers, script, sweep
+from hpcai.submit.request import Job
+from hpcai.submit.schedulers import SCHEDULERS
 from hpcai.submit.walltime import seconds
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import only_prints, parse
@@ -35,6 +39,8 @@ MAX_COUNT = 1_000_000
 
 LONGEST_LEAD_S = 65_535
 """The largest number of seconds before the end that Slurm accepts for a signal."""
+
+_LAUNCHER = environment.VARIABLES["LAUNCHER"]
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -63,17 +69,24 @@ class _SubmitParser(Parser):
         )
 
 
+def _launcher(text: str) -> str:
+    if not _LAUNCHER.is_valid(text):
+        raise argparse.ArgumentTypeError(f"invalid choice: {text!r} (choose from {_LAUNCHER.expected})")
+    return text
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = _SubmitParser("hpcai.submit", __doc__)
     count = whole_number(1, MAX_COUNT)
+    parser.add_argument("--scheduler", choices=SCHEDULERS, help="the batch system (pbs if only qsub is on PATH, else slurm)")
     parser.add_argument("--nodes", type=count, default=1, help="nodes (1)")
     parser.add_argument("--ranks-per-node", type=count, default=1, help="ranks on each node (1)")
     parser.add_argument("--time", default="1:00:00", help="walltime of one allocation, as sbatch takes it (1:00:00)")
-    parser.add_argument("--partition", help="partition")
+    parser.add_argument("--partition", "--queue", help="partition or queue")
     parser.add_argument("--account", help="account")
     parser.add_argument("--cpus-per-rank", type=count, help="cores for each rank")
     parser.add_argument("--gpus-per-rank", type=count, help="GPUs for each rank")
-    parser.add_argument("--launcher", choices=script.LAUNCHERS, default="auto", help="how ranks are started (auto)")
+    parser.add_argument("--launcher", type=_launcher, default="auto", help=f"how ranks are started: {_LAUNCHER.expected} (auto)")
     lead = whole_number(1, LONGEST_LEAD_S)
     parser.add_argument("--signal-seconds", type=lead, default=120, help="seconds before the end to write a checkpoint (120)")
     parser.add_argument(
@@ -91,18 +104,20 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--sbatch", action="append", default=[], metavar="=--OPTION", help="a further option of sbatch; repeatable"
     )
+    parser.add_argument("--qsub", action="append", default=[], metavar="='-X VALUE'", help="a further option of qsub; repeatable")
+    parser.add_argument("--select", default="", metavar="NAME=VALUE:...", help="PBS: further resources of each node")
     parser.add_argument("--dry-run", action="store_true", help="print the script and submit nothing")
     parser.add_argument("--follow", action="store_true", help="print the log until the job ends, and end with its exit code")
     return parser
 
 
 class _Submission(NamedTuple):
-    """A checked job: the path and text of its script, its number of array tasks, and estimates of its duration."""
+    """A checked job, its script's name without the suffix, the script, and what the user should know."""
 
-    path: Path
+    job: Job
+    stem: str
     text: str
-    tasks: int
-    estimates: Sequence[str] = ()
+    notes: Sequence[str]
 
 
 def _is_program(words: Sequence[str]) -> bool:
@@ -117,50 +132,92 @@ def _training(args: argparse.Namespace, training: list[str]) -> _Submission:
     runs = sweep.runs(training, args.sweep)
     base_options = parse(training)
     checks.check_launcher(base_options, args.launcher)
-    ranks = args.nodes * args.ranks_per_node
-    estimates = [checks.check(options, ranks, args.time, args.signal_seconds) for _, options in runs]
     folder = Path(str(base_options.run_dir)).absolute()
     job = _job(args, training, folder, base_options.elastic, [flags for flags, _ in runs if flags])
-    return _Submission(folder / "train.sbatch", script.train(job), len(job.tasks), estimates)
+    job, notes = _with_gpus(job, ["-m", "hpcai.train"])
+    if job.arguments != training:
+        runs = sweep.runs(job.arguments, args.sweep)
+    ranks = args.nodes * args.ranks_per_node
+    estimates = [checks.check(options, ranks, args.time, args.signal_seconds) for _, options in runs]
+    return _Submission(job, "train", script.train(job), [*notes, *estimates])
 
 
 def _program(args: argparse.Namespace, command: list[str]) -> _Submission:
     name = checks.program_name(command)
     folder = Path(args.log_dir or f"runs/{name}").absolute()
-    job = _job(args, command, folder, None, sweep.program_flags(args.sweep))
+    job, notes = _with_gpus(_job(args, command, folder, None, sweep.program_flags(args.sweep)), [])
     text = script.program(job)
     checks.check_program(folder, args.time, args.signal_seconds)
-    return _Submission(folder / "program.sbatch", text, len(job.tasks))
+    return _Submission(job, "program", text, notes)
+
+
+def _with_gpus(job: Job, program: Sequence[str]) -> tuple[Job, list[str]]:
+    """Return the job with a reservation and a device that agree, and notes on what was changed.
+
+    program: the words before the job's arguments. Raises: UsageError if they contradict each other.
+    """
+    command = [*program, *job.arguments]
+    if not gpus.takes_device(command):
+        return job, []
+    reservation = SCHEDULERS[job.scheduler].reservation
+    devices = {gpus.given_device([*command, *task]) for task in job.tasks or [[]]}
+    notes = []
+    if "cuda" in devices and reservation(job) == gpus.Reservation():
+        job = job._replace(gpus_per_rank=1)
+        notes.append("--device cuda: one GPU per rank is reserved")
+    reserved = reservation(job)
+    if not reserved.source:  # a site may give GPUs unasked, so the job decides
+        return job, notes
+    flags = [gpus.device_flags(device, reserved) for device in devices]
+    if devices == {None} and flags[0]:
+        job = job._replace(arguments=[*job.arguments, *flags[0]])
+        notes.append(f"{reserved.source} reserves GPUs: --device cuda is added")
+    return job, notes
 
 
 def _submit(args: argparse.Namespace, words: list[str]) -> int:
     environment.check()
     environment.warn_unknown("hpcai.submit")
     seconds(args.time)
-    checks.check_sbatch_options(args.sbatch)
-    if args.max_parallel and not args.sweep:
-        raise UsageError("--max-parallel: expected a sweep, got a single job; add --sweep, or leave --max-parallel out")
+    args.scheduler = args.scheduler or schedulers.detect()
+    scheduler = SCHEDULERS[args.scheduler]
+    _check_combination(args)
     if not args.dry_run:
-        slurm.require()
-    path, text, tasks, estimates = _program(args, words) if _is_program(words) else _training(args, words)
-    folder = path.parent
+        scheduler.require()
+    job, stem, text, notes = _program(args, words) if _is_program(words) else _training(args, words)
     if args.dry_run:
         _print(text)
         return 0
-    slurm.trial(text)
-    job, cluster = slurm.enqueue(_write_script(path, text))
-    for estimate in dict.fromkeys(estimates):
-        _say(estimate)
-    logs = [folder / f"slurm-{job}_{i}.log" for i in range(tasks)] if args.sweep else [folder / f"slurm-{job}.log"]
-    task_count = f" ({counted(tasks, 'task')})" if args.sweep else ""
-    print(f"job {job}{task_count}, log {logs[0] if len(logs) == 1 else folder / f'slurm-{job}_*.log'}", flush=True)
+
+    scheduler.trial(job, text)
+    folder = Path(str(job.folder))
+    with _written(folder / f"{stem}{scheduler.suffix}", text) as path:
+        number, address = scheduler.enqueue(path)
+    for note in dict.fromkeys([*notes, *scheduler.caveats(job)]):
+        _say(note)
+    log = f"{args.scheduler}-{number}"
+    logs = [folder / f"{log}_{task}.log" for task in range(len(job.tasks))] or [folder / f"{log}.log"]
+    task_count = f" ({counted(len(job.tasks), 'task')})" if job.tasks else ""
+    print(f"job {number}{task_count}, log {logs[0] if len(logs) == 1 else folder / f'{log}_*.log'}", flush=True)
     if not args.follow:
         return 0
     try:
-        return slurm.follow(job, logs, cluster)
+        return scheduler.follow(number, logs, address)
     except KeyboardInterrupt:
-        _say(f"no longer following; job {job} goes on (scancel {job} ends it)")
+        _say(f"no longer following; job {number} goes on ({scheduler.how_to_cancel.format(job=number)})")
         return 130
+
+
+def _check_combination(args: argparse.Namespace) -> None:
+    """Raise UsageError for options that need another option, or another scheduler."""
+    for name, scheduler in SCHEDULERS.items():
+        for option in scheduler.options:
+            if name != args.scheduler and getattr(args, option):
+                own = SCHEDULERS[args.scheduler].command
+                raise UsageError(f"--{option}: expected --scheduler {name}, got {args.scheduler}; give --{own} instead")
+    launchers.check_name(args.launcher, args.scheduler)
+    if args.max_parallel and not args.sweep:
+        raise UsageError("--max-parallel: expected a sweep, got a single job; add --sweep, or leave --max-parallel out")
 
 
 def _print(script: str) -> None:
@@ -176,10 +233,12 @@ def _say(text: str) -> None:
     print(f"hpcai.submit: {text}", file=sys.stderr, flush=True)
 
 
-def _job(args: argparse.Namespace, words: list[str], folder: Path, elastic: str | None, tasks: list[list[str]]) -> script.Job:
+def _job(args: argparse.Namespace, words: list[str], folder: Path, elastic: str | None, tasks: list[list[str]]) -> Job:
     """Return the script's settings. Paths are absolute, except in training options, so you can resubmit it from any folder."""
-    return script.Job(
-        name=os.path.basename(os.path.abspath(folder)) or "hpcai" if args.name is None else args.name,
+    scheduler = SCHEDULERS[args.scheduler]
+    default_name = scheduler.job_name(os.path.basename(os.path.abspath(folder)) or "hpcai")
+    job = Job(
+        name=default_name if args.name is None else args.name,
         nodes=args.nodes,
         ranks_per_node=args.ranks_per_node,
         time=args.time,
@@ -191,14 +250,18 @@ def _job(args: argparse.Namespace, words: list[str], folder: Path, elastic: str 
         max_restarts=args.max_restarts,
         launcher=args.launcher,
         elastic=elastic,
-        log=bash.log_pattern(str(folder), "slurm-%A_%a.log" if tasks else "slurm-%j.log"),
+        folder=str(folder),
         python=sys.executable,
         site=_site(args.site),
         arguments=words,
         tasks=tasks,
-        more=args.sbatch,
+        more=getattr(args, scheduler.command),
         max_parallel=args.max_parallel,
+        scheduler=args.scheduler,
+        select=args.select,
     )
+    scheduler.check(job)
+    return job
 
 
 def _site(requested: Path | None) -> str:
@@ -214,12 +277,25 @@ def _site(requested: Path | None) -> str:
     return str(site.absolute())
 
 
-def _write_script(path: Path, text: str) -> Path:
-    """Write the script atomically, and return its path."""
+@contextlib.contextmanager
+def _written(path: Path, text: str) -> Iterator[Path]:
+    """Write the script atomically. If the scheduler refuses it, leave the folders as they were."""
+    new_folders = [folder for folder in path.parents if not folder.exists()]
+    earlier = path.read_bytes() if path.is_file() else None
     path.parent.mkdir(parents=True, exist_ok=True)
     with files.replacing(path) as temporary:
         temporary.write_text(text, encoding="utf-8")
-    return path
+    try:
+        yield path
+    except UsageError:
+        with contextlib.suppress(OSError):
+            if earlier is None:
+                path.unlink()
+            else:
+                path.write_bytes(earlier)
+            for folder in new_folders:
+                folder.rmdir()
+        raise
 
 
 if __name__ == "__main__":

@@ -69,9 +69,11 @@ def check_sbatch_options(options: Sequence[str]) -> None:
 
 def check_launcher(options: Options, launcher: str) -> None:
     """Raise UsageError for a launcher that ends all ranks when one fails, if the run is elastic."""
-    if options.elastic != "never" and launcher.startswith("srun"):
+    if options.elastic != "never" and launcher not in ("auto", "mpirun"):
+        program = launcher.partition("-")[0]
         raise UsageError(
-            f"--elastic {options.elastic} with --launcher {launcher}: srun ends all ranks when one fails; take mpirun, or auto"
+            f"--elastic {options.elastic} with --launcher {launcher}: {program} ends all ranks when one fails; "
+            "take mpirun, or auto"
         )
 
 

@@ -1,146 +1,119 @@
-"""Generates batch scripts: the request to Slurm, the start of the ranks, and the handling of an allocation that ends early.
+"""Generates batch scripts: the request to the scheduler, settings, site.sh, and one call into job.sh.
 
-`python -m hpcai.submit.script train` prints slurm/train.sbatch; `serve` and `bench` print the other scripts.
+`python -m hpcai.submit.script train` prints slurm/train.sbatch; `serve`, `bench` and `train.pbs`
+print the other templates.
 
-Parts of a script come from options, files of options, the environment and folder names. `_checked` checks all of them, and this
-module quotes them.
+Parts of a script come from options, files of options, the environment and folder names. `_checked`
+checks all of them, and this module quotes them.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator, Sequence
-from shlex import quote
-from typing import NamedTuple
+from shlex import join, quote
 
-from hpcai.errors import UsageError
 from hpcai.submit import bash
+from hpcai.submit.request import Job
+from hpcai.submit.schedulers import SCHEDULERS
 
-LAUNCHERS = ("auto", "srun-pmix", "srun-pmi2", "mpirun")
-"""The launchers that can start the ranks; auto chooses in the job, by the MPI library and by Slurm."""
+LAUNCHERS = ("auto", "srun", "srun-pmix", "srun-pmi2", "srun-cray_shasta", "mpirun", "pals")
+"""The usual launchers; srun takes any plugin. auto chooses in the job, by the MPI library and the scheduler."""
 
 FIELD_LABELS = {
     "name": "the job's name (--name, else that of the run's folder)",
-    "log": "the run's folder",
+    "folder": "the run's folder",
     "python": "the path of Python",
     "site": "the path of the site's settings",
     "arguments": "an option of training",
     "tasks": "an option of --sweep",
-    "more": "--sbatch",
+    "more": "--sbatch or --qsub",
 }
 """The names of a job's fields in messages; the other fields are options of the same name."""
 
 
-class Job(NamedTuple):
-    """The settings of a batch script; the defaults are those of slurm/train.sbatch."""
-
-    name: str = "hpcai"
-    nodes: int = 1
-    ranks_per_node: int = 1
-    time: str = "1:00:00"
-    partition: str | None = None
-    account: str | None = None
-    cpus_per_rank: int | None = None
-    gpus_per_rank: int | None = None
-    signal_seconds: int = 120
-    max_restarts: int = 100
-    launcher: str = "auto"
-    elastic: str | None = None
-    log: str = "%x-%j.log"
-    python: str = "python"
-    site: str = "slurm/site.sh"
-    arguments: Sequence[str] = ()
-    tasks: Sequence[Sequence[str]] = ()
-    more: Sequence[str] = ()
-    max_parallel: int | None = None
-
-
 def train(job: Job) -> str:
-    """Return the batch script of a training run. With `job.tasks`, the further options of each run, it is an array job.
+    """Return the batch script of a training run. With `job.tasks` it is an array job.
 
     Raises: UsageError for texts that a script cannot hold.
     """
-    purpose = "Trains on the nodes of this allocation, goes on from the newest checkpoint"
-    return _until_launch(job, purpose, "training") + bash.TRAIN + bash.WAIT + bash.AFTER_TRAINING
+    purpose = "Trains from the newest checkpoint, and asks for another allocation if this one ends first."
+    return _script(job, [purpose], "run_training")
 
 
 def program(job: Job) -> str:
-    """Return the batch script of any program, which is requeued when it exits with 85. `job.arguments` is its command line.
+    """Return the batch script of any program. `job.arguments` is its command line.
 
     The job's Python runs a command line that begins with FILE.py or -m. Raises: UsageError, as `train`.
     """
     for word in job.arguments:
         bash.check("the program's command line", word)
-    purpose = "Runs a program on the nodes of this allocation, passes USR1 on to it"
-    return _until_launch(job, purpose, "the program") + bash.PROGRAM + bash.WAIT + bash.LOST + bash.PROGRAM_ENDED
-
-
-def _until_launch(job: Job, purpose: str, work: str) -> str:
-    """Return the part that `train` and `program` share: the request, settings, signal handling and choice of the launcher."""
-    job = _checked(job)
-    limit = f"%{job.max_parallel:d}" if job.max_parallel else ""
-    lines = [
-        "#!/bin/bash",
-        f"# {purpose}, and asks for another allocation when",
-        "# this one ends first. Written by `python -m hpcai.submit`; slurm/README.md says how to use it by hand.",
-        *_directives(job),
-        "#SBATCH --requeue",
-        "#SBATCH --open-mode=append",
-        f"#SBATCH --signal=B:USR1@{job.signal_seconds}",
-        *([f"#SBATCH --array=0-{len(job.tasks) - 1}{limit}"] if job.tasks else []),
-        *(f"#SBATCH {_quote_option(option)}" for option in job.more),
-        "",
-        *_settings(job),
-        f"max_restarts={job.max_restarts}",
-        f"work={quote(work)}",
-        f"elastic={quote(job.elastic) if job.elastic else '${HPCAI_ELASTIC:-never}'}",
-        f"options=({' '.join(map(quote, job.arguments))})",
-    ]
-    if job.tasks:
-        lines.append("case $SLURM_ARRAY_TASK_ID in")
-        lines += [f"    {i}) options+=({' '.join(map(quote, task))}) ;;" for i, task in enumerate(job.tasks)]
-        last = f"error: this script has tasks 0 to {len(job.tasks) - 1}, not '$SLURM_ARRAY_TASK_ID'"
-        lines += [f'    *) echo "{last}" >&2; exit 2 ;;', "esac"]
-    return "\n".join(lines) + "\n" + bash.SAY + bash.SIGNALS + bash.LAUNCH
+    purpose = "Runs a program, passes USR1 on to it, and asks for another allocation if it exits with 85."
+    return _script(job, [purpose], "run_program")
 
 
 def serve(job: Job) -> str:
     """Return the batch script of a server. Raises: UsageError, as `train`."""
-    job = _checked(job)
-    lines = [
-        "#!/bin/bash",
-        "# Answers requests from a checkpoint on the nodes of this allocation, and asks for another one when this one ends or",
-        "# a rank is lost: sbatch --ntasks-per-node=2 slurm/serve.sbatch RUN --mesh tp=2 --host 0.0.0.0 --key-file FILE",
-        "#",
-        "# The address is in the log, hpcai-serve-JOB.log in the folder of sbatch; another start may change it.",
-        "# `scancel JOB` ends the service for good; `scancel --batch --signal=USR1 JOB` only moves it to another allocation.",
-        "# To try it without Slurm:",
-        '#   HPCAI_LAUNCHER=mpirun HPCAI_LAUNCHER_OPTIONS="-n 2" bash slurm/serve.sbatch RUN --mesh tp=2',
-        *_directives(job),
-        "#SBATCH --requeue",
-        "#SBATCH --open-mode=append",
-        f"#SBATCH --signal=B:USR1@{job.signal_seconds}",
-        "",
-        *_settings(job),
-        f"max_restarts={job.max_restarts}",
-        "work='the server'",
-        "elastic=never",
+    comments = [
+        "Answers requests from a checkpoint, in one allocation after another; the address is in the log.",
+        "  sbatch --ntasks-per-node=2 slurm/serve.sbatch RUN --mesh tp=2 --host 0.0.0.0 --key-file FILE",
+        "`scancel JOB` ends the service; `scancel --batch --signal=USR1 JOB` moves it to another allocation.",
     ]
-    return "\n".join(lines) + "\n" + bash.SAY + bash.SIGNALS + bash.LAUNCH + bash.SERVE + bash.WAIT + bash.SERVER_ENDED
+    return _script(job._replace(elastic="never"), comments, "run_server")
 
 
 def bench(job: Job) -> str:
-    """Return the batch script of bench.allreduce. Raises: UsageError, as `train`."""
-    job = _checked(job)
-    lines = [
-        "#!/bin/bash",
-        "# Measures all-reduce on the nodes of this allocation: sbatch -N 2 --ntasks-per-node=4 slurm/bench.sbatch -e 64M",
-        *_directives(job),
-        "",
-        *_settings(job),
-        "elastic=never",
+    """Return the batch script of hpcai.bench. Raises: UsageError, as `train`."""
+    comments = [
+        "Compares hpcai with the site's MPI on the nodes of this allocation.",
+        "  sbatch -N 2 --ntasks-per-node=4 slurm/bench.sbatch --json bench.json",
     ]
-    return "\n".join(lines) + "\n" + bash.SAY + bash.REFUSE + bash.LAUNCH + bash.BENCH
+    return _script(job._replace(elastic="never"), comments, "run_benchmark", requeues=False)
+
+
+def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = True) -> str:
+    """Return a script that ends by calling this function of job.sh."""
+    job = _checked(job)
+    scheduler = SCHEDULERS[job.scheduler]
+    lines = ["#!/bin/bash", *(f"# {comment}" for comment in comments), *scheduler.directives(job, requeues), ""]
+    if requeues:
+        lines.append("signals=; trap 'signals+=USR1,' USR1; trap 'signals+=TERM,' TERM")
+    lines += scheduler.setup(job)
+    lines += [
+        f"scheduler={job.scheduler}",
+        f"python=({quote(job.python)})",
+        f"site={quote(job.site)}",
+        f"launcher={quote(job.launcher)}",
+        f"max_restarts={job.max_restarts}",
+        f"elastic={quote(job.elastic) if job.elastic else '${HPCAI_ELASTIC:-never}'}",
+        f"options=({join(job.arguments)})",
+        *_tasks(job, scheduler.task_index),
+        "",
+    ]
+    if os.path.isabs(job.python) and ":" not in job.python:  # for the environment's own mpirun
+        lines.append("PATH=${python%/*}:$PATH")
+    lines += [
+        "site=${HPCAI_SITE:-$site}",
+        'if [[ -e $site ]]; then . "$(realpath -s -- "$site")"; fi',
+        "functions=$(trap '' USR1 TERM; \"${python[@]}\" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh",
+        'eval "$functions"',
+        f'{function} "${{options[@]}}" "$@"',
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _tasks(job: Job, index: str) -> list[str]:
+    """Return the lines that give each task of an array its options."""
+    if not job.tasks:
+        return []
+    error = f"error: this script has tasks 0 to {len(job.tasks) - 1}, not '{index}'"
+    return [
+        f"case {index} in",
+        *(f"    {number}) options+=({join(task)}) ;;" for number, task in enumerate(job.tasks)),
+        f'    *) echo "{error}" >&2; exit 2 ;;',
+        "esac",
+    ]
 
 
 def _checked(job: Job) -> Job:
@@ -159,45 +132,18 @@ def _texts(value: object) -> Iterator[str]:
             yield from _texts(element)
 
 
-def _directives(job: Job) -> list[str]:
-    """Return the #SBATCH lines of the job's own options."""
-    directives = {
-        "job-name": job.name,
-        "nodes": job.nodes,
-        "ntasks-per-node": job.ranks_per_node,
-        "cpus-per-task": job.cpus_per_rank,
-        "gpus-per-task": job.gpus_per_rank,
-        "time": job.time,
-        "partition": job.partition,
-        "account": job.account,
-        "output": job.log,
+def templates() -> dict[str, str]:
+    """Return the scripts of the folder slurm/ by their file names."""
+    return {
+        "train.sbatch": train(Job()),
+        "serve.sbatch": serve(Job(name="hpcai-serve", signal_seconds=60)),
+        "bench.sbatch": bench(Job(name="hpcai-bench", time="0:15:00")),
+        "train.pbs": train(Job(scheduler="pbs")),
     }
-    return [f"#SBATCH --{name}={_value(name, value)}" for name, value in directives.items() if value is not None]
-
-
-def _value(name: str, value: object) -> str:
-    if value == "":
-        raise UsageError(f"--{name}: expected a value, got ''")
-    return bash.for_slurm(f"--{name}", str(value))
-
-
-def _quote_option(option: str) -> str:
-    """Quote --OPTION=VALUE as one word. If a space follows the option's name, as in `--mem 4G`, the value is a second word."""
-    name, space, value = option.partition(" ")
-    words = [name, value.strip()] if space and "=" not in name else [option]
-    return " ".join(bash.for_slurm("--sbatch", word) for word in words)
-
-
-def _settings(job: Job) -> list[str]:
-    return [f"python=({quote(job.python)})", f"site={quote(job.site)}", f"launcher={quote(job.launcher)}"]
 
 
 if __name__ == "__main__":
-    scripts = {
-        "train": train(Job()),
-        "serve": serve(Job(name="hpcai-serve", signal_seconds=60)),
-        "bench": bench(Job(name="hpcai-bench", time="0:15:00")),
-    }
+    scripts = {name.removesuffix(".sbatch"): text for name, text in templates().items()}
     if len(sys.argv) != 2 or sys.argv[1] not in scripts:
         sys.exit(f"hpcai.submit.script: error: expected one of {', '.join(scripts)}")
     sys.stdout.write(scripts[sys.argv[1]])

@@ -1,22 +1,23 @@
-"""Calls Slurm's commands to test and submit a script, and to follow a job's log until the job ends."""
+"""Slurm: a script's directives, and the commands that test it, submit it and follow its job."""
 
 from __future__ import annotations
 
 import os
 import re
 import shutil
-import stat
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, UsageError
+from hpcai.submit import bash, checks, gpus, launchers
+from hpcai.submit.logs import LogPrinter
+from hpcai.submit.request import Job
 
-POLL_S = 1.0
-"""Seconds between two reads of a followed log; Slurm is asked at every third read."""
+GPU_VARIABLES = ("GRES", "GPUS", "GPUS_PER_NODE", "GPUS_PER_SOCKET", "GPUS_PER_TASK", "TRES_PER_TASK", "EXCLUSIVE")
+"""sbatch reads these options also from variables with the prefix SBATCH_."""
 
 GONE_AFTER = 5
 """Following stops after this many answers in a row that do not list the job."""
@@ -26,9 +27,6 @@ UNREACHABLE_AFTER = 200
 
 FAILED = {"CANCELLED": 143, "TIMEOUT": 124}
 """Exit codes by state, for jobs that ended without an exit code; other states give 1."""
-
-READ_BYTES = 1 << 20
-"""A followed log is read in pieces of this size."""
 
 ACTIVE = {"PENDING", "CONFIGURING", "RUNNING", "COMPLETING", "SUSPENDED", "REQUEUED", "RESIZING", "STOPPED", "SIGNALING"}
 """The common states of a job that has not ended. Slurm's versions add more, so `follow` tests for ENDED."""
@@ -43,10 +41,107 @@ States = dict[str, tuple[str, str]]
 """State and CODE:SIGNAL by job ID, which is JOB_INDEX for a task of an array."""
 
 
+def check(job: Job) -> None:
+    """Raise UsageError for further options that are not sbatch's, or that the script sets."""
+    checks.check_sbatch_options(job.more)
+
+
+def reservation(job: Job) -> gpus.Reservation:
+    """Return the GPUs that the job asks for, by any option or variable of sbatch."""
+    options = {}
+    for option in job.more:
+        name, value = re.findall(r"(--[a-z-]+|-[A-Za-z])[= ]*(.*)", option, re.DOTALL)[0]
+        options["gpus" if name == "-G" else name.lstrip("-")] = (value.strip(), f"--sbatch={option}")
+    if job.gpus_per_rank:
+        options["gpus-per-task"] = (str(job.gpus_per_rank), "--gpus-per-rank")
+    for name in GPU_VARIABLES:  # variables win over a script's directives
+        if value := os.environ.get(f"SBATCH_{name}"):
+            options[name.lower().replace("_", "-")] = (value, f"SBATCH_{name}")
+
+    requests = []
+    for name, (value, source) in options.items():
+        per_rank = _gpus_per_rank(name, value, job)
+        if per_rank is not None:
+            requests.append(gpus.Reservation(per_rank, source))
+    shares_nodes = options.get("exclusive", ("user", ""))[0] in ("user", "mcs")
+    return max(requests, default=gpus.Reservation(whole_nodes=not shares_nodes))
+
+
+def _gpus_per_rank(option: str, value: str, job: Job) -> float | None:
+    """Return how many GPUs an option of sbatch reserves for each rank; None if it is not about GPUs."""
+    ranks = {
+        "gpus": job.nodes * job.ranks_per_node,
+        "gpus-per-node": job.ranks_per_node,
+        "gpus-per-socket": job.ranks_per_node,  # at least; the number of sockets is not known here
+        "gpus-per-task": 1,
+        "gres": job.ranks_per_node,
+        "tres-per-task": 1,
+    }
+    if option == "ntasks-per-gpu":
+        return 1 / max(1, gpus.total(value))
+    if option not in ranks:
+        return None
+    if value == "none":
+        return 0
+    count = gpus.total(value) if option.startswith("gpus") else gpus.among_resources(value)
+    return None if count is None else count / ranks[option]
+
+
+def directives(job: Job, requeues: bool) -> list[str]:
+    """Return the #SBATCH lines. Raises: UsageError for a text that they cannot hold."""
+    log = "%x-%j.log"
+    if job.folder:
+        log = bash.log_pattern(job.folder, "slurm-%A_%a.log" if job.tasks else "slurm-%j.log")
+    values = {
+        "job-name": job.name,
+        "nodes": job.nodes,
+        "ntasks-per-node": job.ranks_per_node,
+        "cpus-per-task": job.cpus_per_rank,
+        "gpus-per-task": job.gpus_per_rank,
+        "time": job.time,
+        "partition": job.partition,
+        "account": job.account,
+        "output": log,
+    }
+    options = [f"--{name}={_value(name, value)}" for name, value in values.items() if value is not None]
+    if requeues:
+        options += ["--requeue", "--open-mode=append", f"--signal=B:USR1@{job.signal_seconds}"]
+    if job.tasks:
+        limit = f"%{job.max_parallel:d}" if job.max_parallel else ""
+        options.append(f"--array=0-{len(job.tasks) - 1}{limit}")
+    options += map(_quote_option, job.more)
+    return [f"#SBATCH {option}" for option in options]
+
+
+def _value(name: str, value: object) -> str:
+    if value == "":
+        raise UsageError(f"--{name}: expected a value, got ''")
+    return bash.for_slurm(f"--{name}", str(value))
+
+
+def _quote_option(option: str) -> str:
+    """Quote --OPTION=VALUE as one word. In `--mem 4G` the value is a second word."""
+    name, space, value = option.partition(" ")
+    words = [name, value.strip()] if space and "=" not in name else [option]
+    return " ".join(bash.for_slurm("--sbatch", word) for word in words)
+
+
 def require() -> None:
     """Raise UsageError if there is no sbatch command on this machine."""
     if shutil.which("sbatch") is None:
         raise UsageError("there is no sbatch on this machine; submit on a login node, or see the script by --dry-run")
+
+
+def check_with_slurm(job: Job, script: str) -> None:
+    """Raise UsageError if Slurm lacks the launcher's plugin, or would reject the script."""
+    if plugin := job.launcher.partition("srun-")[2]:
+        listing = "".join(_query("srun", "--mpi=list"))
+        offered = launchers.plugins(listing)
+        if offered and plugin not in re.findall(r"\w+", listing):
+            raise UsageError(
+                f"--launcher: expected a plugin of this Slurm ({', '.join(offered)}), got {plugin}; take one, or auto"
+            )
+    trial(script)
 
 
 def trial(script: str) -> None:
@@ -90,12 +185,7 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
     """
     flags = [f"--clusters={cluster}"] if cluster else []
     seen: States = {}
-    offsets = dict.fromkeys(logs, 0)
-
-    def print_logs() -> None:
-        for i, log in enumerate(logs):
-            offsets[log] = _print_new(log, offsets[log], f"[{i}] " if len(logs) > 1 else "")
-
+    printer = LogPrinter(logs)
     unlisted = failures = 0
     while unlisted < GONE_AFTER and failures < UNREACHABLE_AFTER:
         states = _states(job, *flags)
@@ -106,10 +196,8 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
             seen |= states  # the controller forgets a task MinJobAge seconds after its end
             if _ended(states) == states and not may_requeue:
                 break
-        for _ in range(3):
-            print_logs()
-            time.sleep(POLL_S)
-    print_logs()
+        printer.print_for_a_while()
+    printer.print_new()
     results = _ended(seen)
     if len(results) < len(logs):
         results = _ended(_accounted(job, *flags)) | results
@@ -131,31 +219,6 @@ def _report(job: str, results: States, tasks: int) -> int:
     for line in (*lines, f"job {job}: {', '.join(states)}"):
         print(f"hpcai.submit: {line}", file=sys.stderr, flush=True)
     return max([int(unknown > 0), *codes.values()])
-
-
-def _print_new(log: Path, start: int, prefix: str) -> int:
-    """Print the log's complete lines from byte `start`, and return the offset after them."""
-    while new := _read(log, start):
-        lines = new[: new.rfind(b"\n") + 1] or (new if len(new) == READ_BYTES else b"")
-        for line in lines.decode("utf-8", "replace").removesuffix("\n").split("\n") if lines else ():
-            print(f"{prefix}{line}", flush=True)
-        start += len(lines)
-        if len(new) < READ_BYTES:
-            break
-    return start
-
-
-def _read(log: Path, start: int) -> bytes:
-    """Return up to READ_BYTES of the log from byte `start`; nothing if it is not a regular file, since a pipe may never end."""
-    try:
-        handle = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
-    except OSError:
-        return b""
-    with open(handle, "rb") as file:
-        if not stat.S_ISREG(os.fstat(handle).st_mode):
-            return b""
-        file.seek(start)
-        return file.read(READ_BYTES)
 
 
 def _query(*command: str) -> tuple[str, str]:

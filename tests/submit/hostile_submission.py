@@ -6,6 +6,7 @@ import os
 import re
 import stat
 import subprocess
+import sys
 from pathlib import Path
 
 CANARY = "canary"
@@ -25,12 +26,16 @@ SUBMITTING = ("--name", "--partition", "--account", "--sbatch=--comment", "--sba
 VARIABLES = (
     "HPCAI_RUN_DIR", "HPCAI_LABEL_COLUMN", "HPCAI_DATA_DIR", "HPCAI_CHECKPOINT_DIR", "SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_NNODES",
     "SLURM_NTASKS_PER_NODE", "SLURM_CPUS_PER_TASK", "SLURM_ARRAY_JOB_ID", "HPCAI_LAUNCHER", "HPCAI_LAUNCHER_OPTIONS", "HPCAI_SITE",
-    "code", "elastic", "unsure", "child", "asked",
+    "code", "elastic", "signals", "child", "timer",
 )  # fmt: skip
 DIRECTIVES = {"--name": "--job-name", "--partition": "--partition", "--account": "--account", "--time": "--time"}
 
 RECORD = """#!/bin/bash
 printf '%s\\0' "$#" "${{0##*/}}" "$@" >> {bin}/called
+case "$1 $2" in
+"-m hpcai.submit.job") exec cat {root}/hpcai/submit/job.sh ;;
+"-m hpcai.submit.plan") PYTHONPATH={root} exec {python} "$@" ;;
+esac
 case "$*" in *--mpi=list*) echo pmix ;; *Get_library*) echo "{library}" ;; esac
 case "${{0##*/}} $*" in "squeue "*) echo RUNNING ;; "srun "*hpcai.train*|"mpirun "*hpcai.train*) exit {code} ;; esac
 """
@@ -91,7 +96,7 @@ def _pretend(bin, script_text):
     """The programs that a script may call; its length decides which MPI they are, and how training ends."""
     bin.mkdir(exist_ok=True)
     library, code = ("Open MPI v5", 0) if len(script_text) % 2 else ("MPICH 5", 85)
-    program = RECORD.format(bin=bin, library=library, code=code)
+    program = RECORD.format(bin=bin, library=library, code=code, root=Path(__file__).parents[2], python=sys.executable)
     for name in ("python", "srun", "mpirun", "squeue", "scontrol", "sleep"):
         (bin / name).write_text(program)
         (bin / name).chmod(stat.S_IRWXU)

@@ -3,6 +3,8 @@
 import os
 import signal
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -12,23 +14,30 @@ from tests.submit.slurm_cluster import wait_for
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
+ROOT = Path(__file__).parents[2]
+PYTHON_PATH = sys.executable
+
 LAUNCH = """#!/bin/bash
 case "$*" in
 *--overlap*) echo >> {folder}/pings; {ping} ;;
-*--mpi=list*) echo "MPI plugin types are... pmi2 pmix" ;;
+*--mpi=list*) echo "MPI plugin types are... {plugins}" ;;
 *) echo "$(basename "$0") $*" >> {folder}/launched; {does} ;;
 esac
 """
 
 
 PYTHON = """#!/bin/bash
-case "$*" in
+case "$1 $2" in
+"-m hpcai.submit.job") cat {root}/hpcai/submit/job.sh ;;
+"-m hpcai.submit.plan") PYTHONPATH={root} exec {python} "$@" ;;
+"-m hpcai.stage") {stage} ;;
 *hpcai.submit.finished*) echo "$*" > {folder}/judged; exit {finished} ;;
 *) {probe}; echo "{library}" ;;
 esac
 """
 
 ANSWER = """#!/bin/bash
+if [[ $1 == show ]]; then echo "MpiDefault              = $default_plugin"; exit; fi
 echo >> {folder}/{name}-asked
 (($(wc -l < {folder}/{name}-asked) > {fails})) || exit 1
 {does}
@@ -38,17 +47,19 @@ echo >> {folder}/{name}-asked
 
 def script_run(
     monkeypatch, folder, does, *, state="RUNNING", ping="exit 0", library="MPICH 5", strike=None, flags="", finished=0, probe=":",
-    fails=0, requeues="", text=None, **variables,
+    fails=0, requeues="", text=None, plugins="pmi2 pmix", stage="exit 1", **variables,
 ):  # fmt: skip
     """Run the batch script with programs that pretend; returns its exit code, what it said, and what was requeued."""
     bin = folder / "bin"
-    launch = LAUNCH.format(ping=ping, folder=bin, does=does)
+    launch = LAUNCH.format(ping=ping, folder=bin, does=does, plugins=plugins)
     pretend(
         monkeypatch,
         folder / "bin",
         srun=launch,
         mpirun=launch,
-        python=PYTHON.format(folder=bin, finished=finished, library=library, probe=probe),
+        python=PYTHON.format(
+            folder=bin, finished=finished, library=library, probe=probe, stage=stage, root=ROOT, python=PYTHON_PATH
+        ),
         squeue=ANSWER.format(folder=bin, name="squeue", fails=fails, does=f"echo {state}"),
         scontrol=ANSWER.format(folder=bin, name="scontrol", fails=min(fails, 3), does=f'echo "$@" >> {bin}/requeued{requeues}'),
         sleep='#!/bin/sh\n[ "${1%.*}" -ge 1 ] && [ "$1" -lt 60 ] || exec /bin/sleep "$1"\n',
@@ -74,6 +85,11 @@ def script_run(
 
 
 OPEN_MPI = {"library": "Open MPI v5", "HPCAI_LAUNCHER": "mpirun"}
+CRAY = {
+    "library": "MPI VERSION    : CRAY MPICH version 8.1.28.29 (ANL base 3.4a2)",
+    "plugins": "none cray_shasta pmi2 pmix",
+    "default_plugin": "cray_shasta",
+}
 CANNOT_SAY = OPEN_MPI | {"finished": 1}
 ELASTIC = OPEN_MPI | {"SLURM_NNODES": "1", "HPCAI_ELASTIC": "shrink"}
 ENDS = {
@@ -155,8 +171,11 @@ def test_a_signal_before_the_launch_requeues_the_job(monkeypatch, tmp_path, when
 @pytest.mark.parametrize(
     "variables, words",
     [
-        ({}, "srun --mpi=pmi2 --kill-on-bad-exit=1 python -m hpcai.train --lr 1 --resume auto"),
-        ({"library": "Open MPI v5"}, "srun --mpi=pmix python -m"),
+        ({}, "srun --mpi=pmi2 --kill-on-bad-exit=1 --cpu-bind=cores python -m hpcai.train --lr 1 --resume auto"),
+        ({"library": "Open MPI v5"}, "srun --mpi=pmix --cpu-bind=cores python -m"),
+        (CRAY, "srun --kill-on-bad-exit=1 --cpu-bind=cores python -m"),
+        (CRAY | {"SLURM_MPI_TYPE": "pmix"}, "srun --mpi=cray_shasta --kill"),
+        ({"HPCAI_LAUNCHER": "srun-pmix_v4"}, "srun --mpi=pmix_v4 --cpu-bind=cores python -m"),
         (OPEN_MPI, "mpirun --bind-to none --map-by ppr:2:node python -m"),
         (
             {"library": "Open MPI v5", "HPCAI_ELASTIC": "shrink"},
@@ -199,3 +218,47 @@ def test_a_launcher_that_there_is_not_ends_the_job(monkeypatch, tmp_path):
     code, out, _ = script_run(monkeypatch, tmp_path, "exit 0", HPCAI_LAUNCHER="rsh")
     assert code == 2
     assert "there is no launcher rsh" in out
+
+
+@pytest.mark.parametrize("stage, python", [("echo /local/python", "/local/python"), ("echo disk full >&2; exit 1", "python")])
+def test_ranks_use_the_staged_python_if_there_is_one(monkeypatch, tmp_path, stage, python):
+    (tmp_path / "site.sh").write_text("set -eu; HPCAI_STAGE=/local")
+    stage = f'echo "$3" > staged; {stage}'
+    assert script_run(monkeypatch, tmp_path, "exit 0", stage=stage, HPCAI_SITE="site.sh")[0] == 0
+    assert (tmp_path / "staged").read_text() == "/local\n"
+    assert f" {python} -m hpcai.train" in (tmp_path / "bin" / "launched").read_text()
+
+
+def test_a_container_needs_none_of_the_schedulers_commands(monkeypatch, tmp_path):
+    """Its PATH has only the system's programs."""
+    (tmp_path / "site.sh").write_text(f"python=(env PATH=/usr/bin:/bin {tmp_path}/bin/python)")
+    code, out, requeued = script_run(monkeypatch, tmp_path, "exit 85", HPCAI_SITE="site.sh", **CRAY)
+    assert (code, requeued) == (0, "requeue 41\n"), out
+    assert "srun --kill-on-bad-exit=1 --cpu-bind=cores env PATH=" in out
+
+
+def test_a_python_without_hpcai_fails_the_job(monkeypatch, tmp_path):
+    (tmp_path / "site.sh").write_text("python=(false)")
+    assert script_run(monkeypatch, tmp_path, "exit 0", HPCAI_SITE="site.sh")[::2] == (1, "")
+
+
+GPU_JOB = {"SLURM_TASKS_PER_NODE": "2(x2)", "SLURM_JOB_CPUS_PER_NODE": "2(x2)", "SLURM_GPUS_PER_NODE": "2"}
+
+
+def test_a_script_that_is_submitted_by_hand_uses_its_gpus(monkeypatch, tmp_path):
+    assert script_run(monkeypatch, tmp_path, "exit 0", **GPU_JOB)[0] == 0
+    assert (tmp_path / "bin" / "launched").read_text().endswith("--resume auto --device cuda\n")
+
+
+def test_a_job_whose_site_file_leaves_its_gpus_idle_is_refused(monkeypatch, tmp_path):
+    (tmp_path / "site.sh").write_text("export HPCAI_DEVICE=cpu")
+    code, out, requeued = script_run(monkeypatch, tmp_path, "exit 0", HPCAI_SITE="site.sh", **GPU_JOB)
+    assert (code, requeued, out.count("\n")) == (2, "", 1)
+    assert "SLURM_GPUS_PER_NODE=2 reserves GPUs, got cpu" in out
+
+
+@pytest.mark.parametrize("flags, module", [("-e 64M --json c-w.json", "hpcai.bench"), ("-e 4 -w 0", "bench.allreduce")])
+def test_the_benchmark_is_the_installed_one_unless_it_lacks_an_option(monkeypatch, tmp_path, flags, module):
+    text = script.templates()["bench.sbatch"]
+    assert script_run(monkeypatch, tmp_path, "exit 3", flags=flags, text=text)[0] == 3
+    assert (tmp_path / "bin" / "launched").read_text().endswith(f"python -m {module} {flags}\n")

@@ -15,7 +15,9 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 def settings(script, **variables):
     """What the script's variables are in a task, one value a line."""
     shown = 'printf "%s\\n" "$max_restarts" "$site" "$launcher" "${options[@]}"'
-    done = subprocess.run(["bash"], input=f"{script.split('say()')[0]}{shown}", text=True, capture_output=True, env=variables)
+    done = subprocess.run(
+        ["bash"], input=f"{script.split('site=${HPCAI_SITE')[0]}{shown}", text=True, capture_output=True, env=variables
+    )
     return done.stdout.splitlines()
 
 

@@ -102,7 +102,7 @@ def test_a_word_reaches_slurm_as_it_was_given(word):
 
 
 def test_a_log_lies_in_the_folder_that_was_named():
-    headers = directives(script.train(script.Job(log=bash.log_pattern("/a %j/b%%c", "slurm-%j.log"))))
+    headers = directives(script.train(script.Job(folder="/a %j/b%%c")))
     assert asked_value(headers, "--output") == "/a %%j/b%%%%c/slurm-%j.log"
     with pytest.raises(UsageError, match="backslash"):
         bash.log_pattern("/a\\b", "slurm-%j.log")

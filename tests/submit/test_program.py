@@ -24,7 +24,7 @@ def test_the_program_gets_its_arguments_unchanged(capsys, monkeypatch, tmp_path,
     words = [*command, "--help", "--resume=never", "--", "", "it's $(touch canary) `id` *"]
     monkeypatch.setattr("sys.executable", "python")
     text = run(capsys, "--dry-run", "--sweep", "a_$b=1,$(id)", "--", *words)[1]
-    script_run(monkeypatch, tmp_path, 'printf "%s\\n" "${@:3}" > words', text=text, SLURM_ARRAY_TASK_ID="1")
+    script_run(monkeypatch, tmp_path, 'printf "%s\\n" "${@:4}" > words', text=text, SLURM_ARRAY_TASK_ID="1")
     assert (tmp_path / "words").read_text().splitlines() == ["python"] * python + [*words, "--a_$b=$(id)"]
     assert not (tmp_path / "canary").exists()
 

@@ -1,11 +1,12 @@
 """--follow, GPUs of a rank and uneven nodes, against the model of Slurm 22.05 to 25.11."""
 
+import shutil
 import subprocess
 
 import pytest
 
 from hpcai.comm.launch.launcher import launch
-from hpcai.submit import slurm
+from hpcai.submit import allocation, launchers, logs, slurm
 from tests.submit.fake_slurm import VERSIONS, Allocation, Controller, compressed, passing_states
 from tests.submit.test_batch_script import CANNOT_SAY, script_run
 from tests.submit.test_submit import run
@@ -37,8 +38,8 @@ HISTORIES = {  # tasks, answers of scontrol, answer of sacct, exit code, message
 def controller(monkeypatch):
     def install(*arguments):
         monkeypatch.setattr(subprocess, "run", Controller(*arguments))
-        monkeypatch.setattr(slurm, "POLL_S", 0.0)
-        monkeypatch.setattr(slurm, "require", lambda: None)
+        monkeypatch.setattr(logs, "POLL_S", 0.0)
+        monkeypatch.setattr(shutil, "which", lambda name: name)
         return subprocess.run
 
     return install
@@ -71,11 +72,13 @@ def recorded(path):
 @pytest.mark.parametrize("tasks, gpus", [((2, 2), "1"), ((3, 3, 2), "a100:2")])
 @pytest.mark.parametrize("launcher, library", [("srun-pmi2", "MPICH"), ("mpirun", "MPICH"), ("mpirun", "Open MPI")])
 @pytest.mark.parametrize("version", VERSIONS)
-def test_ranks_see_all_of_the_jobs_gpus_on_their_node(monkeypatch, tmp_path, version, launcher, library, tasks, gpus):
+def test_ranks_see_all_of_the_jobs_gpus_on_their_node(version, launcher, library, tasks, gpus):
     job = Allocation(version, tasks, gpus)
-    script_run(monkeypatch, tmp_path, "env -0 > variables", library=library, HPCAI_LAUNCHER=launcher, **job.variables())
-    variables = recorded(tmp_path / "variables")
-    assert job.visible((tmp_path / "bin" / "launched").read_text().split(), variables, library) == job.gpus
+    seen = allocation.Processors(64, 64, 64, 64)
+    granted = allocation.of_slurm(job.variables(), seen)
+    planned = launchers.plan(launcher, launchers.JobFacts("slurm", library, granted, seen, job.variables()))
+    variables = {name: value for name, value in (job.variables() | planned.variables).items() if value is not None}
+    assert job.visible(planned.command, variables, library) == job.gpus
     assert variables.get("SRUN_CPUS_PER_TASK") == (None if launcher == "mpirun" else "2")
 
 

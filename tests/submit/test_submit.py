@@ -11,7 +11,7 @@ import pytest
 
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import __main__ as submit
-from hpcai.submit import checks, finished, script, slurm, sweep, walltime
+from hpcai.submit import checks, finished, logs, script, slurm, sweep, walltime
 from hpcai.train.options import parser
 from tests.command import pretend
 from tests.submit.test_batch_script import OPEN_MPI, script_run
@@ -28,17 +28,12 @@ def run(capsys, *arguments):
 
 
 @pytest.mark.skipif(not (ROOT / "slurm").is_dir(), reason="installed without slurm/")
-@pytest.mark.parametrize(
-    "name, made",
-    [
-        ("train", script.train(script.Job())),
-        ("serve", script.serve(script.Job(name="hpcai-serve", signal_seconds=60))),
-        ("bench", script.bench(script.Job(name="hpcai-bench", time="0:15:00"))),
-    ],
-)
-def test_the_scripts_in_the_repository_are_up_to_date(name, made):
+@pytest.mark.parametrize("name", script.templates())
+def test_the_scripts_in_the_repository_are_up_to_date_and_short(name):
     """If this fails: make slurm-scripts."""
-    assert (ROOT / "slurm" / f"{name}.sbatch").read_text() == made
+    text = (ROOT / "slurm" / name).read_text()
+    assert text == script.templates()[name]
+    assert text.count("\n") <= 32
 
 
 def test_scripts_are_bash(tmp_path):
@@ -51,7 +46,7 @@ def test_scripts_are_bash(tmp_path):
     )
     for text in (script.train(script.Job()), script.train(job), script.bench(script.Job())):
         subprocess.run(["bash", "-n"], input=text, text=True, check=True)
-    settings = script.train(job).split("say()")[0] + 'printf "%s\\n" "${python[@]}" "$site" "${options[@]}"'
+    settings = script.train(job).split("site=${HPCAI_SITE")[0] + 'printf "%s\\n" "${python[@]}" "$site" "${options[@]}"'
     done = subprocess.run(["bash"], input=settings, text=True, capture_output=True, env={"SLURM_ARRAY_TASK_ID": "1"}, check=True)
     assert done.stdout.splitlines() == ["/a b/python", "/a b'c/site.sh", "--data", "csv:a b'c.csv", "--lr=2"]
 
@@ -306,6 +301,7 @@ esac
 
 def pretend_slurm(monkeypatch, folder, trial="exit 0", **programs):
     """An sbatch that judges by `trial`, and other programs of Slurm."""
+    programs.setdefault("srun", "#!/bin/sh\nprintf 'MPI plugin types are...\\n\\tnone\\n\\tpmi2\\n'\n")
     pretend(monkeypatch, folder, sbatch=SBATCH.format(trial=trial, folder=folder), **programs)
 
 
@@ -316,6 +312,14 @@ def test_a_job_that_slurm_refuses_is_not_queued_and_leaves_nothing(capsys, tmp_p
     assert "Slurm refuses the job: invalid partition specified: x" in err
     assert not (tmp_path / "run").exists()
     assert not (tmp_path / "bin" / "submitted").exists()
+
+
+def test_a_plugin_that_slurm_lacks_is_refused(capsys, tmp_path, monkeypatch):
+    pretend_slurm(monkeypatch, tmp_path / "bin")
+    code, _, err = run(capsys, "--launcher", "srun-pmix", "--", "--run-dir", tmp_path / "run")
+    assert code == 2
+    assert "expected a plugin of this Slurm (none, pmi2), got pmix" in err
+    assert run(capsys, "--launcher", "srun-pmi2", "--", "--run-dir", tmp_path / "run")[0] == 0
 
 
 def test_the_script_is_in_the_run_folder_and_job_and_log_are_printed(capsys, tmp_path, monkeypatch):
@@ -351,7 +355,7 @@ state=$(sed -n "$((n + 1))p" {folder}/states)
 def test_following_ends_with_the_job_as_the_job(capsys, tmp_path, monkeypatch, states, code):
     folder = tmp_path / "bin"
     pretend_slurm(monkeypatch, folder, scontrol=SCONTROL.format(folder=folder))
-    monkeypatch.setattr(slurm, "POLL_S", 0.0)
+    monkeypatch.setattr(logs, "POLL_S", 0.0)
     (folder / "states").write_text("\n".join(states) + "\n")
     (tmp_path / "log").write_text("first\nlast")
     assert slurm.follow("7", [tmp_path / "log"]) == code
@@ -441,13 +445,13 @@ def test_only_regular_files_are_read(tmp_path, name):
     (tmp_path / "other" / name).unlink()
     os.mkfifo(tmp_path / "other" / name)
     assert walltime.measured(parser.parse(["--run-dir", str(tmp_path / "new")]), 2) is None
-    assert slurm._print_new(tmp_path / "other" / name, 0, "") == 0
+    assert logs._print_new(tmp_path / "other" / name, 0, "") == 0
 
 
 def test_a_log_is_printed_by_whole_lines_and_pieces(capsys, tmp_path, monkeypatch):
-    monkeypatch.setattr(slurm, "READ_BYTES", 8)
+    monkeypatch.setattr(logs, "READ_BYTES", 8)
     (tmp_path / "log").write_bytes("ab\rc\u2028\nlonger than a piece\n\nlast".encode())
-    assert slurm._print_new(tmp_path / "log", 0, "") == (tmp_path / "log").stat().st_size - 4
+    assert logs._print_new(tmp_path / "log", 0, "") == (tmp_path / "log").stat().st_size - 4
     assert capsys.readouterr().out == "ab\rc\u2028\nlonger t\nhan a pi\nece\n\n"
 
 
@@ -542,8 +546,8 @@ def test_an_interrupt_ends_following_and_not_the_job(capsys, tmp_path, monkeypat
     def interrupt(*arguments):
         raise KeyboardInterrupt
 
-    pretend_slurm(monkeypatch, tmp_path / "bin")
-    monkeypatch.setattr(slurm, "follow", interrupt)
+    pretend_slurm(monkeypatch, tmp_path / "bin", scontrol="#!/bin/sh\n")
+    monkeypatch.setattr(logs.LogPrinter, "print_new", interrupt)
     code, _, err = run(capsys, "--follow", "--", "--run-dir", tmp_path / "run")
     assert code == 130
     assert "job 7 goes on (scancel 7 ends it)" in err
@@ -563,7 +567,7 @@ def test_a_controller_that_times_out_is_asked_200_times(capsys, tmp_path, monkey
         raise subprocess.TimeoutExpired(command, timeout)
 
     monkeypatch.setattr(subprocess, "run", hang)
-    monkeypatch.setattr(slurm, "POLL_S", 0.0)
+    monkeypatch.setattr(logs, "POLL_S", 0.0)
     assert slurm.follow("7", [tmp_path / "log"]) == 1
     assert asked == ["scontrol"] * 200 + ["sacct"]
     assert "no result from Slurm for 1 task" in capsys.readouterr().err

@@ -1,0 +1,138 @@
+"""What a running job was given: ranks, cores and GPUs on each node, from the scheduler's variables."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from hpcai.comm.launch import host
+from hpcai.submit import gpus
+
+WHOLE_NODE = 0.75
+"""A job with a larger share of a node's processors has the whole node: sites keep some for the system."""
+
+
+class Processors(NamedTuple):
+    """The processors of the job's first node, as the batch script sees them."""
+
+    cpus: int
+    """Hardware threads that the script may run on."""
+    cores: int
+    """The physical cores of these."""
+    visible_cpus: int
+    """Hardware threads in the job's cgroup, among which mpirun binds ranks."""
+    machine_cpus: int
+
+
+class Allocation(NamedTuple):
+    """A job's resources. Outside a job nothing is known, and all fields have their defaults."""
+
+    tasks: Sequence[int] = ()
+    """The number of ranks on each node."""
+    nodes: int = 1
+    cores_per_rank: int = 0
+    """Physical cores that each rank can have for itself; 0 if ranks share cores."""
+    owns_visible_cpus: bool = False
+    """Whether no other job runs on the processors that this one sees."""
+    reservation: gpus.Reservation | None = None
+
+
+def processors() -> Processors:
+    """Return the processors that this process sees."""
+    cpus = os.sched_getaffinity(0)
+    try:
+        siblings = "/sys/devices/system/cpu/cpu{}/topology/thread_siblings_list"
+        cores = len({Path(siblings.format(cpu)).read_text(encoding="ascii") for cpu in cpus})
+    except OSError:
+        cores = len(cpus)
+    return Processors(len(cpus), cores, host.node_cores(), os.cpu_count() or 1)
+
+
+def count(text: str | None) -> int:
+    """Return the number in a variable, or 0 if it holds anything else."""
+    return int(text) if text and re.fullmatch(r"[0-9]{1,9}", text) else 0
+
+
+def per_node(text: str) -> list[int]:
+    """Expand Slurm's notation for a number on each node.
+
+    >>> per_node("4(x2),3")
+    [4, 4, 3]
+    """
+    entries = re.findall(r"(?:^|,)([1-9][0-9]{0,8})(?:\(x([0-9]{1,7})\))?(?=,|$)", text)
+    return [int(number) for number, repeats in entries for _ in range(int(repeats or 1))]
+
+
+def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
+    """Return the allocation of a Slurm job."""
+    nodes = count(variables.get("SLURM_NNODES")) or 1
+    tasks = per_node(variables.get("SLURM_TASKS_PER_NODE", ""))
+    cpus = per_node(variables.get("SLURM_JOB_CPUS_PER_NODE", ""))
+    if not tasks or len(cpus) != len(tasks):
+        return Allocation(tasks, nodes)
+
+    # Slurm's CPUs are hardware threads, unless the site or the job hides all but one of each core.
+    threads_per_core = max(1, seen.cpus // seen.cores)
+    hides_threads = cpus[0] == seen.cores and (
+        seen.visible_cpus < seen.machine_cpus or seen.cpus < seen.machine_cpus or variables.get("SLURM_THREADS_PER_CORE") == "1"
+    )
+    cpus_per_core = 1 if hides_threads else threads_per_core
+    share = min(node_cpus // ranks for node_cpus, ranks in zip(cpus, tasks, strict=True))
+    share = count(variables.get("SLURM_CPUS_PER_TASK")) or share
+    held = cpus[0] // cpus_per_core * threads_per_core
+    return Allocation(
+        tasks=tasks,
+        nodes=nodes,
+        cores_per_rank=min(share // cpus_per_core, seen.cores // tasks[0]),
+        owns_visible_cpus=held >= seen.visible_cpus,
+        reservation=_slurm_gpus(variables, tasks, whole_nodes=held > WHOLE_NODE * seen.machine_cpus),
+    )
+
+
+def _slurm_gpus(variables: Mapping[str, str], tasks: Sequence[int], whole_nodes: bool) -> gpus.Reservation:
+    ranks = {
+        "SLURM_GPUS_PER_TASK": 1,
+        "SLURM_GPUS_PER_NODE": max(tasks),
+        "SLURM_GPUS_PER_SOCKET": max(tasks),
+        "SLURM_GPUS": sum(tasks),
+    }
+    for name, sharing in ranks.items():
+        if value := variables.get(name):
+            return gpus.Reservation(gpus.total(value) / sharing, f"{name}={value}")
+    if per_task := gpus.among_resources(variables.get("SLURM_TRES_PER_TASK", "")):
+        return gpus.Reservation(per_task, "SLURM_TRES_PER_TASK")
+    if sharing := count(variables.get("SLURM_NTASKS_PER_GPU")):
+        return gpus.Reservation(1 / sharing, "SLURM_NTASKS_PER_GPU")
+
+    # --gres leaves no variable of its own, but only whole nodes bring GPUs that nobody asked for.
+    on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
+    on_node = on_node or len(re.findall("[0-9]+", variables.get("SLURM_JOB_GPUS", "")))
+    if on_node and not whole_nodes:
+        return gpus.Reservation(on_node / tasks[0], "--gres")
+    return gpus.Reservation(whole_nodes=whole_nodes, present=on_node > 0)
+
+
+def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: bool) -> Allocation:
+    """Return the allocation of a PBS job.
+
+    tasks: how often each host is in $PBS_NODEFILE.
+    select: the job's select statement; empty if PBS did not answer.
+    whole_nodes: whether the site gives whole nodes, whatever a job asks for.
+    """
+    if not tasks:
+        return Allocation()
+    chunk = dict(re.findall(r"(\w+)=([^:]*)", select.partition("+")[0]))
+    chunk_ranks = count(chunk.get("mpiprocs")) or 1
+    cpus = count(chunk.get("ncpus")) * max(tasks) // chunk_ranks
+    whole_nodes = whole_nodes or cpus >= seen.machine_cpus
+    owns_visible_cpus = whole_nodes or cpus >= seen.visible_cpus
+    share = seen.cores // max(tasks)
+    if cpus > max(tasks) or not owns_visible_cpus:  # else no cores were asked for beyond one per rank
+        share = min(share, cpus // max(tasks))
+    reservation = gpus.Reservation(whole_nodes=whole_nodes)
+    if on_chunk := count(chunk.get("ngpus")):
+        reservation = gpus.Reservation(on_chunk / chunk_ranks, f"ngpus={on_chunk}")
+    return Allocation(tasks, len(tasks), share, owns_visible_cpus, reservation if select else None)

@@ -1,0 +1,127 @@
+"""Makes the GPUs that a job reserves and the device that it computes on agree.
+
+`hpcai.submit` does this before it queues a job. The job does it again, for scripts that were
+submitted by hand and for variables of site.sh.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from hpcai.errors import UsageError
+
+MODULES = ("hpcai.train", "hpcai.bench")
+"""The programs that take --device and use one GPU per rank. Of other programs nothing is known."""
+
+
+class Reservation(NamedTuple):
+    """The GPUs that a job asks for."""
+
+    per_rank: float = 0.0
+    source: str = ""
+    """The request in the user's words; empty if there is none."""
+    whole_nodes: bool = False
+    """Whether the job has whole nodes, whose GPUs it may use without a request."""
+    present: bool = False
+    """Whether the job is known to have got GPUs without a request."""
+
+
+def total(counts: str) -> int:
+    """Return the number of GPUs in Slurm's list of [TYPE:]COUNT. An entry without a count is one GPU.
+
+    >>> total("4"), total("a100:2,v100:1"), total("gpu:a100")
+    (4, 3, 1)
+    """
+    last_fields = [re.split("[:=]", entry)[-1] for entry in counts.split(",")]
+    return sum(int(field) if re.fullmatch("[0-9]{1,9}", field) else 1 for field in last_fields)
+
+
+def among_resources(resources: str) -> int | None:
+    """Return the number of GPUs in Slurm's list of resources; None if it names none.
+
+    >>> among_resources("cpu=2,gres/gpu:a100=2"), among_resources("nvme:100")
+    (2, None)
+    """
+    entries = [entry for entry in resources.split(",") if re.match(r"(gres[/:])?gpu\b", entry)]
+    return total(",".join(entries)) if entries else None
+
+
+def takes_device(command: Sequence[str]) -> bool:
+    """Return whether --device decides where the command computes.
+
+    It does for MODULES, unless the user's own model, which may choose a device itself, is trained.
+    """
+    if _module(command)[0] not in MODULES:
+        return False
+    given = _given(command)
+    if "device" in given or "model" not in given:
+        return True
+    from hpcai.train.options import own_name
+
+    return not own_name.is_own(given["model"])
+
+
+def given_device(command: Sequence[str]) -> str | None:
+    """Return the device that a flag, a variable or a file of options names; None if none does."""
+    return _given(command).get("device")
+
+
+def _module(command: Sequence[str]) -> tuple[str, Sequence[str]]:
+    """Return the module after -m or `python -m`, and its arguments."""
+    if command and re.fullmatch(r"python[\d.]*", os.path.basename(command[0])):
+        command = command[1:]
+    return (command[1], command[2:]) if command[1:] and command[0] == "-m" else ("", ())
+
+
+def _given(command: Sequence[str]) -> dict[str, Any]:
+    """Return at least the given device and model by name. Raises: UsageError for invalid options of training."""
+    module, words = _module(command)
+    given: dict[str, str] = {}
+    if module == "hpcai.train":
+        variables = {name: os.environ.get(f"HPCAI_{name.upper()}") for name in ("config", "device", "model")}
+        given = {name: value for name, value in variables.items() if value}
+    for word, following in zip(words, [*words[1:], ""], strict=False):
+        name, equals, value = word.partition("=")
+        if name in ("--config", "--device", "--model"):
+            given[name.removeprefix("--")] = value if equals else following
+    if module != "hpcai.train" or "config" not in given:
+        return given
+
+    # Here, since most jobs can do without the import of numpy.
+    from hpcai.train.options import parser
+    from hpcai.train.options.options import Options
+
+    return {} if parser.only_prints(words) else parser.collect(Options, "", words, given)[0]
+
+
+def device_flags(device: str | None, reservation: Reservation) -> list[str]:
+    """Return the flags with which a program uses the reserved GPUs, and no others.
+
+    >>> device_flags(None, Reservation(1, "--gres=gpu:4")), device_flags("auto", Reservation())
+    (['--device', 'cuda'], ['--device', 'cpu'])
+
+    Raises: UsageError if the device that the user named contradicts the reservation.
+    """
+    if reservation.per_rank > 1:
+        raise UsageError(
+            f"expected at most one GPU per rank, got {reservation.per_rank:g} by {reservation.source}; "
+            "a rank uses one GPU, so start more ranks per node, or reserve fewer GPUs"
+        )
+    if reservation.per_rank:
+        if device == "cpu":
+            raise UsageError(
+                f"expected the device cuda, since {reservation.source} reserves GPUs, got cpu; "
+                "give --device cuda, or reserve no GPUs"
+            )
+        return [] if device == "cuda" else ["--device", "cuda"]  # auto could leave the GPUs idle
+    if reservation.whole_nodes:
+        return []
+    if device == "cuda":
+        raise UsageError(
+            f"expected a job with GPUs for --device cuda, got {reservation.source or 'one without'}; "
+            "reserve one GPU per rank, or whole nodes"
+        )
+    return ["--device", "cpu"] if device == "auto" else []

@@ -1,0 +1,253 @@
+"""The launchers that start a job's ranks: which one fits the MPI library, and how each binds ranks."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from hpcai.core import environment
+from hpcai.errors import UsageError
+from hpcai.submit.allocation import Allocation, Processors, count
+
+
+class JobFacts(NamedTuple):
+    """What the start of the ranks depends on."""
+
+    scheduler: str
+    library: str
+    """The text of MPI_Get_library_version."""
+    allocation: Allocation
+    processors: Processors
+    variables: Mapping[str, str]
+    options: Sequence[str] = ()
+    """The words of HPCAI_LAUNCHER_OPTIONS."""
+    elastic: str = "never"
+
+
+class LaunchPlan(NamedTuple):
+    """A launcher's command line, and changes of its environment, where None unsets a variable."""
+
+    command: list[str]
+    variables: dict[str, str | None]
+    notes: Sequence[str] = ()
+
+
+def plugins(listing: str) -> list[str]:
+    r"""Return the MPI plugins in the output of `srun --mpi=list`.
+
+    >>> plugins("MPI plugin types are...\n\tnone\n\tpmix\nspecific pmix plugin versions available: pmix_v4")
+    ['none', 'pmix', 'pmix_v4']
+    """
+    return list(dict.fromkeys(re.findall(r"\b(?:none|cray_shasta|pmi2|pmix(?:_v[0-9]+)?)\b", listing)))
+
+
+def is_cray(library: str) -> bool:
+    """Return whether the library is HPE's Cray MPICH."""
+    return "CRAY MPICH" in library.upper()
+
+
+def is_pals(library: str, mpiexec: str) -> bool:
+    """Return whether the mpiexec at this path is that of PALS, and can start the library's ranks."""
+    if "Open MPI" in library or not mpiexec:
+        return False
+    return is_cray(library) or re.search(r"[/-]pals[/-]", mpiexec) is not None
+
+
+def for_slurm(library: str, offered: Sequence[str], default: str, has_mpirun: bool) -> str:
+    """Return the launcher for an MPI library: plain srun if the site's default plugin is right.
+
+    >>> for_slurm("CRAY MPICH version 8.1", ["cray_shasta", "pmi2"], "cray_shasta", False)
+    'srun'
+    >>> for_slurm("MPICH Version: 5.0", ["cray_shasta", "pmi2"], "cray_shasta", True)
+    'srun-pmi2'
+    """
+    if is_cray(library):
+        spoken = ["cray_shasta"]
+    elif "Open MPI" in library:
+        spoken = ["pmix"]
+    elif re.search(r"--with-pmix(?!=no)|--with-pmi=pmix", library):
+        spoken = ["pmix", "pmi2"]
+    else:
+        spoken = ["pmi2"]
+    if default.partition("_v")[0] in spoken or (is_cray(library) and not default):
+        return "srun"
+    for plugin in spoken:
+        if plugin in offered:
+            return f"srun-{plugin}"
+    return "mpirun" if has_mpirun and not is_cray(library) else "srun"
+
+
+def _has_option(facts: JobFacts, *names: str) -> bool:
+    """Return whether the user's options have one of these, with one dash or two."""
+    given = {word.partition("=")[0].lstrip("-").replace("_", "-") for word in facts.options if word.startswith("-")}
+    given |= {word[1] for word in facts.options if re.fullmatch(r"-[a-z][0-9]+", word)}
+    return not given.isdisjoint(names)
+
+
+def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
+    command = ["srun", f"--mpi={plugin}"] if plugin else ["srun"]
+    if not plugin.startswith("pmix"):  # only PMIx ends the other ranks by itself when one dies
+        command.append("--kill-on-bad-exit=1")
+    variables = _without_gpu_binding(facts)
+    per_task = facts.variables.get("SLURM_CPUS_PER_TASK")
+    if per_task:  # 22.05 and 23.02 do not hand it from sbatch to srun
+        variables["SRUN_CPUS_PER_TASK"] = per_task
+    if _binds_gpus_by_tres(facts):
+        command.append("--gpu-bind=none")
+
+    # With SLURM_CPU_BIND_TYPE, the binding is that of the step from which this job was submitted.
+    by_variable = "SLURM_CPU_BIND" in facts.variables and "SLURM_CPU_BIND_TYPE" not in facts.variables
+    if by_variable or _has_option(facts, "cpu-bind", "hint"):
+        return LaunchPlan(command, variables)
+    cores = facts.allocation.cores_per_rank
+    sizes = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", "SLURM_CPUS_PER_GPU")
+    sized = any(map(facts.variables.get, sizes)) or _has_option(facts, "c", "cpus-per-task")
+    # Options that change the layout make the computed share wrong.
+    if not sized and _has_option(facts, "n", "ntasks", "ntasks-per-node", "N", "nodes"):
+        return LaunchPlan(command, variables)
+    if not sized and cores > 1:  # else srun would bind each rank to one core, and leave the rest idle
+        command.append(f"--cpus-per-task={cores}")
+        if facts.processors.cpus > facts.processors.cores:
+            command.append("--threads-per-core=1")  # makes --cpus-per-task count cores on every site
+    command.append("--cpu-bind=cores")
+    return LaunchPlan(command, variables)
+
+
+def _binds_gpus_by_tres(facts: JobFacts) -> bool:
+    """Return whether Slurm 23.11 or later would give each rank only its own GPUs."""
+    return re.search("gres[/:]gpu", facts.variables.get("SLURM_TRES_PER_TASK", "")) is not None
+
+
+def _without_gpu_binding(facts: JobFacts) -> dict[str, str | None]:
+    """Unset Slurm's variables that hide a node's other GPUs from a rank.
+
+    A rank picks its GPU by its local rank, and maps the memory of the others.
+    """
+    hidden = []
+    if facts.variables.get("SLURM_NTASKS"):
+        hidden.append("SLURM_NTASKS_PER_GPU")  # it also makes the srun of mpirun fail
+    if facts.variables.get("SLURM_GPUS_PER_TASK"):  # with --gpu-bind=none, 22.05 would show no GPU
+        hidden += ["SLURM_GPUS_PER_TASK", "SLURM_GPU_BIND"]
+    return dict.fromkeys(name for name in hidden if name in facts.variables)
+
+
+def _mpirun(facts: JobFacts, _plugin: str) -> LaunchPlan:
+    allocation = facts.allocation
+    cores = allocation.cores_per_rank
+    notes = []
+    if _has_option(facts, "bind-to", "map-by", "cpu-set", "cpu-list", "rankfile", "n", "np", "ppn"):
+        cores = 0
+    elif allocation.tasks and (obstacle := _obstacle_to_binding(facts)):
+        notes.append(f"mpirun binds no ranks to cores, since {obstacle}")
+        cores = 0
+    if "Open MPI" in facts.library:
+        command = ["mpirun", *_open_mpi_options(facts, cores)]
+    else:
+        command = ["mpirun", *_counts(facts, "-ppn")]
+        if cores and "Intel" not in facts.library:  # Intel's mpirun divides the cores by itself
+            command += ["-bind-to", f"core:{cores}"]
+    variables = _without_gpu_binding(facts) | _gpus_of_daemons(facts)
+    return LaunchPlan(command, variables, notes)
+
+
+def _obstacle_to_binding(facts: JobFacts) -> str:
+    """Return why mpirun, which counts cores from the first that it sees, must not bind; else ""."""
+    if facts.elastic == "grow":
+        return "new ranks need free cores"
+    if not facts.allocation.owns_visible_cpus:
+        return "other jobs may use the same cores; reserve whole nodes"
+    if not facts.allocation.cores_per_rank:
+        return "a node has more ranks than cores"
+    return ""
+
+
+def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
+    options = []
+    tasks = facts.allocation.tasks
+    ranks = count(facts.variables.get("SLURM_NTASKS_PER_NODE"))
+    if facts.scheduler == "pbs" and tasks:
+        ranks = tasks[0] if len(set(tasks)) == 1 else 0
+        if not _has_option(facts, "host", "H", "hostfile", "machinefile"):
+            options += ["--hostfile", facts.variables["PBS_NODEFILE"]]
+        # Without PBS's library Open MPI starts its daemons by ssh, which passes no variables on.
+        passed = ("PATH", "LD_LIBRARY_PATH", "PYTHON", "HPCAI_", "OMP_", "UCX_", "FI_", "PBS_JOBID", "PBS_ARRAY_INDEX")
+        for name in sorted(name for name in facts.variables if name.startswith(passed)):
+            options += ["-x", name]
+    if not _has_option(facts, "bind-to"):
+        options += ["--bind-to", "core" if cores else "none"]
+    if (ranks or cores) and not _has_option(facts, "map-by"):
+        mapping = f"ppr:{ranks}:node" if ranks else "slot"
+        options += ["--map-by", f"{mapping}:PE={cores}" if cores else mapping]
+        if not ranks:
+            options += ["-n", str(sum(tasks))]
+    if facts.elastic != "never":
+        options += ["--with-ft", "ulfm"]
+    if facts.elastic == "grow":
+        options += ["--prtemca", "state_base_recoverable", "1"]
+    return options
+
+
+def _counts(facts: JobFacts, per_node_flag: str) -> list[str]:
+    """Return the options for the numbers of ranks under PBS. Under Slurm launchers read them."""
+    tasks = facts.allocation.tasks
+    if facts.scheduler != "pbs" or not tasks or _has_option(facts, "n", "np"):
+        return []
+    if len(set(tasks)) > 1 or _has_option(facts, "ppn"):
+        return ["-n", str(sum(tasks))]
+    return ["-n", str(sum(tasks)), per_node_flag, str(tasks[0])]
+
+
+def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
+    """Return variables with which the daemons that mpirun starts by srun see all GPUs of their nodes."""
+    variables = facts.variables
+    on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
+    if facts.allocation.nodes == 1 or not on_node:
+        return {}
+    changes: dict[str, str | None] = {}
+    agents = [variables.get("HYDRA_LAUNCHER", ""), variables.get("HYDRA_BOOTSTRAP", ""), *facts.options]
+    if facts.library.startswith("MPICH") and not re.search("[sr]sh", " ".join(agents)):
+        changes["CUDA_VISIBLE_DEVICES"] = None  # MPICH would copy this node's list to the others
+
+    # Before 23.11 the daemons get the GPUs of one task each, unless they ask for more.
+    per_task = count(variables.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2])
+    per_job = per_task * count(variables.get("SLURM_NTASKS"))
+    per_job = per_job or count(variables.get("SLURM_GPUS", "").rpartition(":")[2])
+    if per_task and len(set(facts.allocation.tasks)) <= 1:
+        changes["SLURM_GPUS_PER_NODE"] = str(on_node)
+    elif per_job:
+        has_no_local_daemon = "Open MPI" in facts.library
+        changes["SLURM_GPUS"] = str(per_job - on_node if has_no_local_daemon else per_job)
+    return changes
+
+
+def _pals(facts: JobFacts, _plugin: str) -> LaunchPlan:
+    # By default PALS runs a copy of the executable, and a copy of Python finds no environment.
+    command = ["mpiexec", *_counts(facts, "--ppn"), "--no-transfer"]
+    cores = facts.allocation.cores_per_rank
+    is_bound = _has_option(facts, "cpu-bind", "n", "np", "ppn") or facts.variables.get("PALS_CPU_BIND")
+    if cores and not is_bound:
+        if not _has_option(facts, "d", "depth"):
+            command += ["--depth", str(cores)]
+        command += ["--cpu-bind", "depth"]
+    return LaunchPlan(command, {})
+
+
+_LAUNCHERS: dict[str, Callable[[JobFacts, str], LaunchPlan]] = {"srun": _srun, "mpirun": _mpirun, "pals": _pals}
+
+
+def check_name(launcher: str, scheduler: str) -> None:
+    """Raise UsageError if there is no such launcher, or if it belongs to the other scheduler."""
+    is_valid, expected = environment.VARIABLES["LAUNCHER"]
+    if not is_valid(launcher):
+        raise UsageError(f"there is no launcher {launcher}; expected {expected}")
+    needs = {"srun": "slurm", "pals": "pbs"}.get(launcher.partition("-")[0], scheduler)
+    if needs != scheduler:
+        raise UsageError(f"the launcher {launcher} needs --scheduler {needs}, got {scheduler}; take auto or mpirun")
+
+
+def plan(launcher: str, facts: JobFacts) -> LaunchPlan:
+    """Return how a launcher other than auto starts the job's ranks."""
+    name, _, plugin = launcher.partition("-")
+    planned = _LAUNCHERS[name](facts, plugin)
+    return planned._replace(command=[*planned.command, *facts.options])

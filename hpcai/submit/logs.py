@@ -1,0 +1,59 @@
+"""Prints the logs of a running job as they grow."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+POLL_S = 1.0
+"""Seconds between two reads of a followed log; the scheduler is asked at every third read."""
+
+READ_BYTES = 1 << 20
+"""A followed log is read in pieces of this size."""
+
+
+class LogPrinter:
+    """Prints new lines of the tasks' logs. With several logs, a line begins with its task's number."""
+
+    def __init__(self, logs: Sequence[Path]) -> None:
+        self._offsets = dict.fromkeys(logs, 0)
+
+    def print_new(self) -> None:
+        """Print the complete lines that were added since the last call."""
+        for task, (log, offset) in enumerate(self._offsets.items()):
+            prefix = f"[{task}] " if len(self._offsets) > 1 else ""
+            self._offsets[log] = _print_new(log, offset, prefix)
+
+    def print_for_a_while(self) -> None:
+        """Print new lines until it is time to ask the scheduler again."""
+        for _ in range(3):
+            self.print_new()
+            time.sleep(POLL_S)
+
+
+def _print_new(log: Path, start: int, prefix: str) -> int:
+    """Print the log's complete lines from byte `start`, and return the offset after them."""
+    while new := _read(log, start):
+        lines = new[: new.rfind(b"\n") + 1] or (new if len(new) == READ_BYTES else b"")
+        for line in lines.decode("utf-8", "replace").removesuffix("\n").split("\n") if lines else ():
+            print(f"{prefix}{line}", flush=True)
+        start += len(lines)
+        if len(new) < READ_BYTES:
+            break
+    return start
+
+
+def _read(log: Path, start: int) -> bytes:
+    """Return up to READ_BYTES of the log from byte `start`; nothing if it is not a regular file, since a pipe may never end."""
+    try:
+        handle = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
+    except OSError:
+        return b""
+    with open(handle, "rb") as file:
+        if not stat.S_ISREG(os.fstat(handle).st_mode):
+            return b""
+        file.seek(start)
+        return file.read(READ_BYTES)

@@ -1,0 +1,266 @@
+"""PBS Professional and OpenPBS: a script's directives, qsub, and following a run through its jobs.
+
+Users cannot requeue a job, so a run goes on in new jobs (job.sh). They append to the first job's
+log. Beside it, a file with the suffix .status names the newest job, and in the end its exit code.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from shlex import quote
+
+from hpcai.core.text import short_repr
+from hpcai.errors import HpcaiError, UsageError
+from hpcai.submit import gpus, walltime
+from hpcai.submit.logs import LogPrinter
+from hpcai.submit.request import Job
+
+UNREACHABLE_AFTER = 200
+"""Following stops after this many failed queries in a row: ten minutes or more."""
+
+RESERVED_OPTIONS = {
+    "-N": "give --name instead",
+    "-q": "give --partition instead",
+    "-A": "give --account instead",
+    "-J": "give --sweep instead",
+    **dict.fromkeys(("-o", "-e", "-j", "-S", "-C", "-I", "-z"), "the script depends on it"),
+}
+RESERVED_RESOURCES = {
+    **dict.fromkeys(("select", "nodes"), "give --nodes and --select instead"),
+    **dict.fromkeys(("mpiprocs", "ppn"), "give --ranks-per-node instead"),
+    "ncpus": "give --cpus-per-rank instead",
+    "ngpus": "give --gpus-per-rank instead",
+    "walltime": "give --time instead",
+    "block": "give --follow instead",
+    "max_run_subjobs": "give --max-parallel instead",
+}
+
+_OF_EARLIER_JOBS = ("HPCAI_FIRST_JOB", "HPCAI_RESTARTS", "HPCAI_SWEEP_INDEX", "PBS_ARRAY_INDEX")
+_JOB_ID = re.compile(r"[0-9]+(\[[0-9]*\])?(\.[\w.@-]+)?")
+
+
+def check(job: Job) -> None:
+    """Raise UsageError for further options that are not qsub's, or that the script sets."""
+    for option in job.more:
+        flag, value = _split(option)
+        if flag in RESERVED_OPTIONS:
+            raise UsageError(f"--qsub={option!r}: {flag} is set by the script itself; {RESERVED_OPTIONS[flag]}")
+        names = re.findall(r"(?:^|,)\s*(\w+)=", value) if flag in ("-l", "-W") else []
+        for name in names:
+            if name in RESERVED_RESOURCES:
+                raise UsageError(f"--qsub={option!r}: {name} is set by the script itself; {RESERVED_RESOURCES[name]}")
+        if "depend" in names and len(names) > 1:  # later jobs of the run leave the whole line out
+            raise UsageError(f"--qsub: expected depend= in an option of its own, got {option!r}")
+    if job.select and not re.fullmatch(r"\w+=[\w.-]+(:\w+=[\w.-]+)*", job.select, re.ASCII):
+        raise UsageError(f"--select: expected NAME=VALUE:NAME=VALUE, as in system=polaris, got {short_repr(job.select)}")
+    chunk = _chunk(job)
+    if "mpiprocs" in chunk:
+        raise UsageError("--select: mpiprocs is set by the script itself; give --ranks-per-node instead")
+    for name, flag, value in (("ncpus", "cpus", job.cpus_per_rank), ("ngpus", "gpus", job.gpus_per_rank)):
+        if name in chunk and value:
+            raise UsageError(f"expected --{flag}-per-rank or --select {name}=, got both; leave one out")
+        if name in chunk and not chunk[name].isdecimal():
+            raise UsageError(f"--select: expected a whole number for {name}, got {chunk[name]!r}")
+
+
+def caveats(job: Job) -> list[str]:
+    """Return what PBS does differently from what the job's options promise."""
+    if job.max_parallel:
+        return ["--max-parallel: a task that goes on in a new job no longer counts toward PBS's limit"]
+    return []
+
+
+def _split(option: str) -> tuple[str, str]:
+    """Return the flag and the value of an option of qsub."""
+    match = re.fullmatch(r"(-[A-Za-z])\s*(.*?)\s*", option, re.DOTALL)
+    if not match or re.search(r"(^|\s)-[A-Za-z]", match[2]):
+        raise UsageError(f"--qsub: expected one option of qsub, as in --qsub='-l filesystems=home', got {short_repr(option)}")
+    return match[1], match[2]
+
+
+def _chunk(job: Job) -> dict[str, str]:
+    return dict(re.findall(r"(\w+)=([^:]*)", job.select))
+
+
+def _place(job: Job) -> str:
+    """Return the placement among the further options, if any."""
+    options = ",".join(value for flag, value in map(_split, job.more) if flag == "-l")
+    match = re.search(r"(?:^|,)\s*place=([^,]*)", options)
+    return match[1] if match else ""
+
+
+def reservation(job: Job) -> gpus.Reservation:
+    """Return the GPUs that the job asks for."""
+    if job.gpus_per_rank:
+        return gpus.Reservation(job.gpus_per_rank, "--gpus-per-rank")
+    if on_node := _chunk(job).get("ngpus"):
+        return gpus.Reservation(int(on_node) / job.ranks_per_node, f"--select ngpus={on_node}")
+    return gpus.Reservation(whole_nodes="excl" in _place(job))
+
+
+def job_name(folder_name: str) -> str:
+    """Return a name that PBS accepts.
+
+    >>> job_name("lr=0.1,seed=2"), job_name("-x")
+    ('lr_0.1_seed_2', 'x')
+    """
+    return re.sub(r"[^A-Za-z0-9_.+-]", "_", folder_name).lstrip("_.+-")[:200] or "hpcai"
+
+
+def directives(job: Job, requeues: bool) -> list[str]:
+    """Return the #PBS lines. Raises: UsageError for a text that they cannot hold."""
+    if job.name != job_name(job.name):
+        raise UsageError(
+            f"--name: expected letters, digits and _.+- for PBS, as in {job_name(job.name)}, got {short_repr(job.name)}"
+        )
+    chunk = {"ncpus": str(job.ranks_per_node * (job.cpus_per_rank or 1)), "mpiprocs": str(job.ranks_per_node)}
+    if job.gpus_per_rank:
+        chunk["ngpus"] = str(job.ranks_per_node * job.gpus_per_rank)
+    resources = ":".join(f"{name}={value}" for name, value in (chunk | _chunk(job)).items())
+    options = [f"-N {job.name}", f"-l select={job.nodes}:{resources}"]
+    if not _place(job):
+        options.append("-l place=scatter")
+    options.append(f"-l walltime={walltime.slurm_time(walltime.seconds(job.time))}")
+    if job.partition is not None:
+        options.append(f"-q {_word('--partition', job.partition)}")
+    if job.account is not None:
+        options.append(f"-A {_word('--account', job.account)}")
+    if job.folder and re.fullmatch(r"[\w./+=,-]+", job.folder, re.ASCII):
+        options.append(f"-o {job.folder}/")  # for PBS's own messages; else they go where qsub ran
+    options += ["-j oe", "-S /bin/bash", "-V"]
+    further = [_split(option) for option in job.more]
+    if requeues and "-r" not in dict(further):
+        options.append("-r y")
+    if len(job.tasks) > 1:  # PBS has no array of one task
+        limit = f"%{job.max_parallel:d}" if job.max_parallel else ""
+        options.append(f"-J 0-{len(job.tasks) - 1}{limit}")
+    options += [f"{flag} {_word('--qsub', value)}" if value else flag for flag, value in further]
+    return [f"#PBS {option}" for option in options]
+
+
+def _word(label: str, text: str) -> str:
+    if not text or re.search(r"[\\\"']", text):
+        raise UsageError(f"{label}: expected a value without quotes and backslashes for PBS, got {short_repr(text)}")
+    return text if re.fullmatch(r"[\w@%+=:,./\[\]-]+", text, re.ASCII) else f'"{text}"'
+
+
+def setup(job: Job) -> list[str]:
+    """Return the script's first commands: they do what Slurm does by itself."""
+    lines = [
+        f"walltime_s={walltime.seconds(job.time)}",
+        f"signal_seconds={job.signal_seconds}",
+        "first_job=${HPCAI_FIRST_JOB:-${PBS_JOBID%%[.[]*}}",
+    ]
+    if job.tasks:
+        only_task = ":-0" if len(job.tasks) == 1 else ""
+        lines.append(f"task=${{PBS_ARRAY_INDEX:-${{HPCAI_SWEEP_INDEX{only_task}}}}}; export PBS_ARRAY_INDEX=$task")
+    else:
+        lines.append("task=")
+    folder = quote(job.folder) if job.folder else '"${PBS_O_WORKDIR:-.}"'
+    lines += [
+        f"log={folder}/pbs-$first_job{'_$task' if job.tasks else ''}.log",
+        'if [[ -n $PBS_JOBID ]]; then cd "$PBS_O_WORKDIR" && exec >>"$log" 2>&1 || exit 1; fi',
+    ]
+    if "ompthreads" not in _chunk(job):
+        lines.append("unset OMP_NUM_THREADS # PBS gives each rank the threads of a whole node")
+    return lines
+
+
+def require() -> None:
+    """Raise UsageError if there is no qsub command on this machine."""
+    if shutil.which("qsub") is None:
+        raise UsageError("there is no qsub on this machine; submit on a login node, or see the script by --dry-run")
+
+
+def enqueue(path: Path) -> tuple[str, str]:
+    """Queue the script, and return the job's number and its whole ID. Raises: UsageError if PBS refuses it."""
+    variables = {name: value for name, value in os.environ.items() if name not in _OF_EARLIER_JOBS}
+    process = subprocess.run(
+        ["qsub", str(path.absolute())], env=variables, capture_output=True, encoding="utf-8", errors="replace", check=False
+    )
+    if process.returncode:
+        lines = [line.removeprefix("qsub:").strip() for line in process.stderr.splitlines()]
+        raise UsageError(f"PBS refuses the job: {'; '.join(filter(None, lines)) or 'without saying why'}")
+    job_id = process.stdout.strip().rpartition("\n")[2]
+    if not _JOB_ID.fullmatch(job_id):
+        raise HpcaiError(f"qsub took {path} but did not say the job's number: {short_repr(job_id)}; qstat lists jobs")
+    return re.split(r"[.\[]", job_id)[0], job_id
+
+
+def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
+    """Print the tasks' logs until the last job of each has ended, and return the largest exit code."""
+    printer = LogPrinter(logs)
+    newest = {log: job_id.replace("[]", f"[{task}]") for task, log in enumerate(logs)}
+    codes: dict[Path, int | None] = {}
+    failures = 0
+    while len(codes) < len(logs) and failures < UNREACHABLE_AFTER:
+        printer.print_for_a_while()
+        open_jobs = {log: job for log, job in newest.items() if log not in codes}
+        active = _active(list(open_jobs.values()))
+        failures = failures + 1 if active is None else 0
+        for log, job in open_jobs.items():
+            if active is None or _short(job) in active:
+                continue
+            # A job names its successor before it ends, so this is read after the query.
+            named, code = _status(log)
+            if named and _short(named) != _short(job):
+                newest[log] = named
+            else:
+                codes[log] = code if _short(named) == _short(job) and code is not None else _exit_status(job)
+    printer.print_new()
+
+    for log, job in newest.items():
+        code = codes.get(log)
+        result = f"no result from PBS; see the log and qstat -x -f '{job}'" if code is None else f"exit code {code}"
+        if code != 0 or len(logs) == 1:
+            print(f"hpcai.submit: job {job}: {result}", file=sys.stderr, flush=True)
+    return max(1 if (code := codes.get(log)) is None else code for log in logs)
+
+
+def _short(job_id: str) -> str:
+    """Return a job's ID without the server, whose name qsub and qstat may spell differently."""
+    return job_id.partition(".")[0]
+
+
+def _status(log: Path) -> tuple[str, int | None]:
+    """Return the newest job of a task, and its exit code if it has ended; ("", None) at first."""
+    try:
+        job, _, code = log.with_suffix(".status").read_text(encoding="ascii").strip().partition(" ")
+    except (OSError, ValueError):
+        return "", None
+    return job if _JOB_ID.fullmatch(job) else "", int(code) if code.isdecimal() else None
+
+
+def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:
+    """Return the attributes of each job that qstat lists, and its error messages."""
+    try:
+        process = subprocess.run(["qstat", *words], capture_output=True, encoding="utf-8", errors="replace", timeout=60)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return {}, str(error)
+    records = re.split(r"^Job Id: *", process.stdout.replace("\n\t", ""), flags=re.MULTILINE)[1:]
+    jobs = {_short(record.partition("\n")[0]): dict(re.findall(r"^ +(\S+) = (.*)$", record, re.MULTILINE)) for record in records}
+    return jobs, process.stderr
+
+
+def _active(job_ids: Sequence[str]) -> set[str] | None:
+    """Return the jobs among these that have not ended; None if the server did not answer."""
+    jobs, errors = _qstat("-f", *job_ids)
+    if not jobs and not re.search("Unknown Job Id|has finished", errors):
+        return None
+    return {job for job, attributes in jobs.items() if attributes.get("job_state") not in ("F", "X")}
+
+
+def _exit_status(job_id: str) -> int | None:
+    """Return a job's exit code from PBS's history, as a shell would give it; None if there is none."""
+    status = _qstat("-x", "-f", job_id)[0].get(_short(job_id), {}).get("Exit_status", "")
+    if not re.fullmatch(r"-?[0-9]+", status):
+        return None
+    if int(status) < 0:  # PBS could not run the job
+        return 1
+    return int(status) - 128 if int(status) > 256 else int(status)  # 256 + a signal

@@ -1,0 +1,91 @@
+"""`python -m hpcai.submit.plan FACTS -- COMMAND`: decides in a job how its ranks are started.
+
+job.sh passes what only the host's commands can tell, and evaluates the bash that this prints.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+
+from hpcai.core.text import one_line
+from hpcai.errors import HpcaiError
+from hpcai.submit import allocation, gpus, launchers
+
+FACTS = {
+    "scheduler": "slurm or pbs",
+    "launcher": "the launcher's name, or auto",
+    "launcher-options": "further options of the launcher",
+    "elastic": "as the option of training",
+    "library": "the MPI library's version text",
+    "srun": "the path of srun, if there is one",
+    "mpirun": "the path of mpirun",
+    "mpiexec": "the path of mpiexec",
+    "plugins": "Slurm: the output of srun --mpi=list",
+    "mpi-default": "Slurm: the line of MpiDefault in its configuration",
+    "tasks": "PBS: the number of ranks on each node",
+    "select": "PBS: the job's select statement",
+}
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Print assignments of launcher, launch, device and nodes, or a call of `refuse`."""
+    parser = argparse.ArgumentParser("hpcai.submit.plan", description=__doc__)
+    for name, meaning in FACTS.items():
+        parser.add_argument(f"--{name}", default="", help=meaning)
+    cut = arguments.index("--") if "--" in arguments else len(arguments)
+    args = parser.parse_args(arguments[:cut])
+    try:
+        lines = list(statements(args, arguments[cut + 1 :], os.environ, allocation.processors()))
+    except HpcaiError as error:
+        lines = [f"refuse {error.exit_code} {shlex.quote(one_line(error))}"]
+    sys.stdout.buffer.write(os.fsencode("\n".join(lines) + "\n"))
+
+
+def statements(
+    args: argparse.Namespace, command: Sequence[str], variables: Mapping[str, str], seen: allocation.Processors
+) -> Iterator[str]:
+    """Yield the lines of bash. Raises: UsageError if the job cannot run as it was asked for."""
+    launchers.check_name(args.launcher, args.scheduler)
+    launcher = _choose(args, variables) if args.launcher == "auto" else args.launcher
+    if args.scheduler == "pbs":
+        tasks = [int(word) for word in args.tasks.split()]
+        granted = allocation.of_pbs(tasks, args.select, seen, whole_nodes=launcher == "pals")
+    else:
+        granted = allocation.of_slurm(variables, seen)
+    options = args.launcher_options.split()
+    facts = launchers.JobFacts(args.scheduler, args.library, granted, seen, variables, options, args.elastic)
+    planned = launchers.plan(launcher, facts)
+
+    notes = list(planned.notes)
+    device = []
+    if granted.reservation is not None and gpus.takes_device(command):
+        given = gpus.given_device(command)
+        device = gpus.device_flags(given, granted.reservation)
+        if granted.reservation.present and given in (None, "cpu"):
+            notes.append("warning: the job's nodes have GPUs, which stay idle without --device cuda")
+
+    yield f"launcher={shlex.quote(launcher)}"
+    yield f"launch=({shlex.join(planned.command)})"
+    yield f"device=({shlex.join(device)})"
+    yield f"nodes={granted.nodes}"
+    for name, value in planned.variables.items():
+        yield f"unset {name}" if value is None else f"export {name}={shlex.quote(value)}"
+    for note in notes:
+        yield f"say {shlex.quote(note)}"
+
+
+def _choose(args: argparse.Namespace, variables: Mapping[str, str]) -> str:
+    if args.scheduler == "pbs":
+        return "pals" if launchers.is_pals(args.library, args.mpiexec) else "mpirun"
+    if not args.srun:
+        return "mpirun"
+    default = variables.get("SLURM_MPI_TYPE") or args.mpi_default.rpartition("=")[2].strip()
+    return launchers.for_slurm(args.library, launchers.plugins(args.plugins), default, bool(args.mpirun))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

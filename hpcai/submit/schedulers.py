@@ -1,0 +1,78 @@
+"""The table of batch systems. What each does inside a job is in job.sh, under the same name."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from hpcai.submit import gpus, pbs, slurm
+from hpcai.submit.request import Job
+
+
+class BatchSystem(NamedTuple):
+    """How scripts are written for a scheduler, submitted and followed."""
+
+    command: str
+    """The program that submits. The option of hpcai.submit with this name passes options to it."""
+    options: Sequence[str]
+    """The options of hpcai.submit that only this scheduler has."""
+    suffix: str
+    task_index: str
+    """The index of an array's task, in bash."""
+    how_to_cancel: str
+    job_name: Callable[[str], str]
+    check: Callable[[Job], None]
+    caveats: Callable[[Job], list[str]]
+    reservation: Callable[[Job], gpus.Reservation]
+    directives: Callable[[Job, bool], list[str]]
+    setup: Callable[[Job], list[str]]
+    require: Callable[[], None]
+    trial: Callable[[Job, str], None]
+    enqueue: Callable[[Path], tuple[str, str]]
+    """Returns the job's number, and what else `follow` needs to find the job."""
+    follow: Callable[[str, Sequence[Path], str], int]
+
+
+SCHEDULERS = {
+    "slurm": BatchSystem(
+        command="sbatch",
+        options=("sbatch",),
+        suffix=".sbatch",
+        task_index="$SLURM_ARRAY_TASK_ID",
+        how_to_cancel="scancel {job} ends it",
+        job_name=str,
+        check=slurm.check,
+        caveats=lambda job: [],
+        reservation=slurm.reservation,
+        directives=slurm.directives,
+        setup=lambda job: [],
+        require=slurm.require,
+        trial=slurm.check_with_slurm,
+        enqueue=slurm.enqueue,
+        follow=slurm.follow,
+    ),
+    "pbs": BatchSystem(
+        command="qsub",
+        options=("qsub", "select"),
+        suffix=".pbs",
+        task_index="$task",
+        how_to_cancel="qdel ends it; after a restart the log names the new job",
+        job_name=pbs.job_name,
+        check=pbs.check,
+        caveats=pbs.caveats,
+        reservation=pbs.reservation,
+        directives=pbs.directives,
+        setup=pbs.setup,
+        require=pbs.require,
+        trial=lambda job, script: None,  # qsub cannot test a job without queueing it
+        enqueue=pbs.enqueue,
+        follow=pbs.follow,
+    ),
+}
+
+
+def detect() -> str:
+    """Return the first scheduler whose command is on PATH, else slurm. Slurm sites may have a qsub too."""
+    return next((name for name, row in SCHEDULERS.items() if shutil.which(row.command)), "slurm")
