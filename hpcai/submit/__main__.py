@@ -159,13 +159,13 @@ def _with_gpus(job: Job, program: Sequence[str]) -> tuple[Job, list[str]]:
     command = [*program, *job.arguments]
     if not gpus.takes_device(command):
         return job, []
-    reservation = SCHEDULERS[job.scheduler].reservation
+    reserved = SCHEDULERS[job.scheduler].reservation(job)
     devices = {gpus.given_device([*command, *task]) for task in job.tasks or [[]]}
     notes = []
-    if "cuda" in devices and reservation(job) == gpus.Reservation():
+    if "cuda" in devices and reserved == gpus.Reservation():
         job = job._replace(gpus_per_rank=1)
         notes.append("--device cuda: one GPU per rank is reserved")
-    reserved = reservation(job)
+        reserved = gpus.Reservation(1, "the device cuda")
     if not reserved.source:  # a site may give GPUs unasked, so the job decides
         return job, notes
     flags = [gpus.device_flags(device, reserved) for device in devices]

@@ -164,7 +164,7 @@ def setup(job: Job) -> list[str]:
         lines.append("task=")
     folder = quote(job.folder) if job.folder else '"${PBS_O_WORKDIR:-.}"'
     lines += [
-        f"log={folder}/pbs-$first_job{'_$task' if job.tasks else ''}.log",
+        f"log={folder}/pbs-{'${first_job}_$task' if job.tasks else '$first_job'}.log",
         'if [[ -n $PBS_JOBID ]]; then cd "$PBS_O_WORKDIR" && exec >>"$log" 2>&1 || exit 1; fi',
     ]
     if "ompthreads" not in _chunk(job):

@@ -60,7 +60,7 @@ def serve(job: Job) -> str:
         "  sbatch --ntasks-per-node=2 slurm/serve.sbatch RUN --mesh tp=2 --host 0.0.0.0 --key-file FILE",
         "`scancel JOB` ends the service; `scancel --batch --signal=USR1 JOB` moves it to another allocation.",
     ]
-    return _script(job._replace(elastic="never"), comments, "run_server")
+    return _script(_checked(job)._replace(elastic="never"), comments, "run_server")
 
 
 def bench(job: Job) -> str:
@@ -69,7 +69,7 @@ def bench(job: Job) -> str:
         "Compares hpcai with the site's MPI on the nodes of this allocation.",
         "  sbatch -N 2 --ntasks-per-node=4 slurm/bench.sbatch --json bench.json",
     ]
-    return _script(job._replace(elastic="never"), comments, "run_benchmark", requeues=False)
+    return _script(_checked(job)._replace(elastic="never"), comments, "run_benchmark", requeues=False)
 
 
 def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = True) -> str:

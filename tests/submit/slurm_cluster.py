@@ -36,7 +36,7 @@ SlurmdPidFile={folder}/slurmd-%n.pid
 SlurmctldLogFile={folder}/slurmctld.log
 SlurmdLogFile={folder}/slurmd-%n.log
 ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
+TaskPlugin=task/{tasks}
 JobAcctGatherType=jobacct_gather/none
 AccountingStorageType=accounting_storage/none
 JobCompType=jobcomp/none
@@ -73,12 +73,13 @@ def refused():
 class Cluster:
     """A started Slurm; `environment` makes sbatch and its like talk to it."""
 
-    def __init__(self, nodes=3, cpus=4, dead_s=10):
+    def __init__(self, nodes=3, cpus=4, dead_s=10, binds=False):
         # Sockets need short paths; on /tmp also when TMPDIR is elsewhere.
         self.folder = owned.folder("slurm", "/tmp")
         self.environment = {"SLURM_CONF": str(self.folder / "slurm.conf")}
         self.nodes = {f"node{i + 1}": None for i in range(nodes)}
         self.others, self.cpus = [], cpus
+        self.binds = binds
         try:
             self._configure(dead_s)
             self._start()
@@ -97,7 +98,9 @@ class Cluster:
         (self.folder / "hosts").write_text(hosts)
         (self.folder / "mpi.conf").write_text(f"PMIxCliTmpDirBase={self.folder}/pmix\n")
         controller, *ports = free_ports(1 + len(self.nodes))
-        text = CONFIGURATION.format(controller=controller, folder=self.folder, dead_s=dead_s)
+        text = CONFIGURATION.format(
+            controller=controller, folder=self.folder, dead_s=dead_s, tasks="affinity" if self.binds else "none"
+        )
         for name, port in zip(self.nodes, ports, strict=True):
             text += f"NodeName={name} NodeHostname={name} NodeAddr=127.0.0.1 Port={port} CPUs={self.cpus} State=UNKNOWN\n"
         common = f"Nodes={','.join(self.nodes)} MaxTime=60 State=UP"

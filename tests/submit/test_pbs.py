@@ -244,7 +244,7 @@ def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(pbs,
     assert int(resume.newest(folder).name.split("-")[1]) > first
     assert pbs.jobs() == ["1", "2"]
     assert log.read_text().count(f"hpcai: {launcher} ") == 2
-    assert log.read_text().count("ranks          2") == 2
+    assert log.read_text().count("continuing after step") == 1  # by rank 0 of one world
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
+from hpcai.submit import allocation
 from hpcai.train.checkpoints import resume
 from tests.command import MPIRUN, environment
 from tests.submit.slurm_cluster import Cluster, refused, wait_for
@@ -244,3 +245,26 @@ def test_programs_of_a_job_on_two_nodes_find_their_ranks(slurm, tmp_path, way):
     options = ("--parsable", "--nodes=2", "--ntasks-per-node=2", f"--output={log}", "--wrap", command)
     assert slurm.ends(slurm.say("sbatch", *options, env=variables, cwd=tmp_path)) == "COMPLETED", log.read_text()
     assert log.read_text().count("learner 3 [[0], [1, 2, 3]]") == 3
+
+
+def test_ranks_are_bound_to_their_share_of_the_cores(tmp_path):
+    """On a node of its own, with Slurm's plugin for affinity."""
+    seen = allocation.processors()
+    if why := refused():
+        pytest.skip(why)
+    if len(set(seen)) > 1 or seen.cores < 2:
+        pytest.skip("needs a whole machine of two cores or more, with one thread each")
+    (tmp_path / "where.py").write_text("import os; os.write(1, f'cpus {sorted(os.sched_getaffinity(0))}\\n'.encode())")
+    cluster = Cluster(nodes=1, cpus=seen.cores, binds=True)
+    try:
+        for launcher, ranks in (("srun", 1), ("srun", 2), ("mpirun", 2)):
+            flags = (f"--launcher={launcher}", f"--ranks-per-node={ranks}", "--sbatch=--exclusive", "--follow")
+            variables = environment(PYTHONPATH=str(ROOT))
+            out = cluster.say(
+                sys.executable, "-m", "hpcai.submit", *flags, "--", "where.py", env=variables, cwd=tmp_path, limit=150
+            )
+            bound = [json.loads(line) for line in re.findall(r"^cpus (.*)", out, re.MULTILINE)]
+            assert [len(cpus) for cpus in bound] == [seen.cores // ranks] * ranks, out
+            assert len({cpu for cpus in bound for cpu in cpus}) == seen.cores // ranks * ranks, out
+    finally:
+        cluster.close()
