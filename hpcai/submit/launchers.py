@@ -139,7 +139,7 @@ def _mpirun(facts: JobFacts, _plugin: str) -> LaunchPlan:
     if _has_option(facts, "bind-to", "map-by", "cpu-set", "cpu-list", "rankfile", "n", "np", "ppn"):
         cores = 0
     elif allocation.tasks and (obstacle := _obstacle_to_binding(facts)):
-        notes.append(f"mpirun binds no ranks to cores, since {obstacle}")
+        notes.append(f"ranks are not bound to cores, since {obstacle}")
         cores = 0
     if "Open MPI" in facts.library:
         command = ["mpirun", *_open_mpi_options(facts, cores)]

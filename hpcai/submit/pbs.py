@@ -62,8 +62,8 @@ def check(job: Job) -> None:
     chunk = _chunk(job)
     if "mpiprocs" in chunk:
         raise UsageError("--select: mpiprocs is set by the script itself; give --ranks-per-node instead")
-    for name, flag, value in (("ncpus", "cpus", job.cpus_per_rank), ("ngpus", "gpus", job.gpus_per_rank)):
-        if name in chunk and value:
+    for name, flag, per_rank in (("ncpus", "cpus", job.cpus_per_rank), ("ngpus", "gpus", job.gpus_per_rank)):
+        if name in chunk and per_rank:
             raise UsageError(f"expected --{flag}-per-rank or --select {name}=, got both; leave one out")
         if name in chunk and not chunk[name].isdecimal():
             raise UsageError(f"--select: expected a whole number for {name}, got {chunk[name]!r}")

@@ -259,7 +259,7 @@ def test_mpirun_gives_each_rank_its_own_cores(pbs, tmp_path, capsys, ranks):
     code, out, _ = run(capsys, "--scheduler=pbs", *flags, "--", "where.py")
     assert code == 0, out
     bound = [json.loads(line) for line in re.findall(r"^cpus (.*)", out, re.MULTILINE)]
-    if "binds no ranks" in out:
+    if "not bound" in out:
         pytest.skip("the processors are threads of one core")
     assert len(bound) == ranks
     assert len({cpu for rank in bound for cpu in rank}) == sum(map(len, bound)) > len(cpus) // 2
