@@ -28,6 +28,7 @@ else()
                         ${CPU}/signature.cpp ${CPU}/integers.cpp ${CPU}/layers.cpp ${CPU}/levels.cpp ${CPU}/sparse.cpp ${CPU}/svmlight.cpp
                         ${CPU}/lowbit.cpp ${CPU}/network/tcp_link.cpp)
     target_sources(_native PRIVATE ${CPU}/groups.cpp ${CPU}/lossless.cpp ${CPU}/network/executor.cpp ${CPU}/network/python.cpp)
+    target_sources(_native PRIVATE ${CPU}/fused.cpp)
     target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
     # numpy loads the system's C++ library first, which is too old for a newer compiler from a module or from conda.
     include(CheckLinkerFlag)

@@ -13,8 +13,6 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from hpcai import released
-
 if TYPE_CHECKING:
     from hpcai import comm as comm
     from hpcai import compress as compress
@@ -69,6 +67,11 @@ _HOME = {
 _PACKAGES = ("comm", "compress", "data", "errors", "monitor", "nn", "optim", "reduce", "registry")
 __all__ = [*_HOME, *_PACKAGES]
 
+from hpcai.core import importing as _importing  # noqa: E402
+
+_importing.install()
+
+from hpcai import released  # noqa: E402
 
 if not TYPE_CHECKING:  # type checkers would accept any name of a module with __getattr__
 

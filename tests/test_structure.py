@@ -17,7 +17,7 @@ RECOVERY_IS_FOR = {"train/loop.py", "train/elastic/join.py"}
 
 LIBRARIES = {
     "mpi4py": {"comm/transport/mpi/library.py"},
-    "numba": {"ops/jit.py", "ops/sequence.py", "ops/sparse.py"},
+    "numba": {"ops/numba_compiler.py"},
     "cupy": {"ops/gpu/dispatch.py"},
     "ml_dtypes": {"core/xp.py"},
     "threadpoolctl": {"ops/blas.py"},

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import uuid
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +15,7 @@ def replacing(path: Path) -> Iterator[Path]:
     The temporary name is random, since processes on other hosts or in containers may have the same process id. The file gets the
     default permissions, even if a library recreates it as private. Raises: OSError.
     """
-    temporary = path.with_name(f".unfinished-{uuid.uuid4().hex}{path.suffix}")
+    temporary = path.with_name(f".unfinished-{os.urandom(16).hex()}{path.suffix}")
     temporary.touch()
     mode = temporary.stat().st_mode
     try:

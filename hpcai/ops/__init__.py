@@ -2,11 +2,12 @@
 
 Operations of collectives and codecs are C++ (native.py, blocks.py, integers.py). The operations that dominate a transformer's
 time are C++ (attention.py, rows.py, packed.py, generation.py) or BLAS (products.py), and so are convolutions (images.py) and
-steps on sparse samples (sparse.py). The other operations of `nn` and `optim` are Numba (fused.py, sequence.py, gated.py), or
-numpy where that is as fast (products.py). On a GPU an operation runs its CUDA kernel if it has one (gpu/), else its reference.
+steps on sparse samples (sparse.py). The other operations of `nn` and `optim` are loops (fused.py, sequence.py, gated.py)
+that run in C++ for f32 and in Numba for f64 (jit.py), or numpy where that is as fast (products.py). On a GPU an operation runs
+its CUDA kernel if it has one (gpu/), else its reference.
 
 To add an operation, write its reference, and in one of `_MODULES` a function `NAME_into` that declares its arguments with
-`signature.takes`. `ops.NAME_into` finds that function at its first use, so that importing hpcai starts no compiler.
+`signature.takes`. `ops.NAME_into` finds that function at its first use.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _MODULES = (
     "rows",
     "gated",
 )
-"""Searched in this order. The last four import Numba, which takes a second."""
+"""Searched in this order."""
 
 _OTHER_NAMES = {
     **dict.fromkeys(("is_native", "lanes", "remedy"), "native"),

@@ -15,6 +15,9 @@ CORETYPE = "OPENBLAS_CORETYPE"
 THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_NUM_THREADS")
 """The environment variables that set the number of BLAS threads."""
 
+THREADED_LIBRARIES = ("blas", "blis", "lapack", "mkl", "omp")
+"""Parts of the file names of the libraries that threadpoolctl can limit."""
+
 threads: int | None = None
 """The number of BLAS threads, known after a function below was called. With one thread, products.py may use its own kernel."""
 
@@ -22,9 +25,7 @@ threads: int | None = None
 def limit_threads(count: int) -> None:
     """Let numpy's BLAS use at most `count` threads."""
     global threads
-    import threadpoolctl
-
-    threadpoolctl.threadpool_limits(count)
+    _libraries().limit(limits=count)
     threads = count
 
 
@@ -32,10 +33,8 @@ def limit_threads(count: int) -> None:
 def one_thread() -> Iterator[None]:
     """Limit numpy's BLAS to one thread within this context, so that its sums have a fixed order."""
     global threads
-    import threadpoolctl
-
     before = threads
-    with threadpoolctl.threadpool_limits(1):
+    with _libraries().limit(limits=1):
         threads = 1
         try:
             yield
@@ -74,6 +73,20 @@ def describe_unpinned() -> str:
 def _pools() -> list[dict[str, Any]]:
     """Return threadpoolctl's description of each loaded BLAS."""
     import numpy  # noqa: F401 (loads the library)
+
+    return [pool for pool in _libraries().info() if pool["user_api"] == "blas"]
+
+
+def _libraries() -> Any:
+    """Return threadpoolctl's controller of the loaded libraries that have threads.
+
+    threadpoolctl resolves the links in the path of every loaded library, 300 file calls. Here it gets only those that may matter.
+    """
     import threadpoolctl
 
-    return [pool for pool in threadpoolctl.threadpool_info() if pool["user_api"] == "blas"]
+    class Controller(threadpoolctl.ThreadpoolController):
+        def _make_controller_from_path(self, filepath: str) -> None:
+            if any(part in os.path.basename(filepath).lower() for part in THREADED_LIBRARIES):
+                super()._make_controller_from_path(filepath)
+
+    return Controller()

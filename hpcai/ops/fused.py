@@ -1,4 +1,4 @@
-"""Elementwise and row-wise operations in Numba. Each makes one pass over memory, and is compiled once and cached on disk.
+"""Elementwise and row-wise operations as loops for Numba. Each makes one pass over memory. Most have a twin in C++ for f32.
 
 Scalars are passed in the array's own dtype, so that f32 arithmetic stays f32; sums are in f64. There is no fast-math: every
 machine and every number of ranks computes the same bits from the same input.
@@ -12,14 +12,14 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.ops import images, native
-from hpcai.ops.jit import compiled
+from hpcai.ops.jit import compiled, native_or_compiled
 from hpcai.ops.sequence import gelu_backward_f32, gelu_f32
 from hpcai.ops.signature import takes
 
 # Data: rows of bytes or floats become a batch.
 
 
-@compiled
+@native_or_compiled
 def _gather(out, rows, index, scale, shift):
     for i in range(out.shape[0]):
         row = rows[index[i]]
@@ -37,7 +37,7 @@ def gather_into(out: Array, rows: Array, index: Array, scale: float, shift: floa
 # Layers.
 
 
-@compiled
+@native_or_compiled
 def _relu_backward(dx, dy, y):
     zero = y.dtype.type(0)
     for i in range(y.size):
@@ -80,7 +80,7 @@ def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:
     return dx
 
 
-@compiled
+@native_or_compiled
 def _softmax_cross_entropy(dlogits, logits, labels, scale):
     total, correct = 0.0, 0
     for i in range(logits.shape[0]):
@@ -116,7 +116,7 @@ def softmax_cross_entropy_into(dlogits: Array, logits: Array, labels: Array, sca
     return _softmax_cross_entropy(dlogits, logits, labels, float(scale))
 
 
-@compiled
+@native_or_compiled
 def _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, scale):
     total, correct = 0.0, 0
     for i in range(logits.shape[0]):
@@ -142,7 +142,7 @@ def weighted_softmax_cross_entropy_into(
     return _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, float(scale))
 
 
-@compiled
+@native_or_compiled
 def _im2col(cols, x, kernel, pad, stride):
     n, h, w, c = x.shape
     out_h, out_w = (h + 2 * pad - kernel) // stride + 1, (w + 2 * pad - kernel) // stride + 1
@@ -273,7 +273,7 @@ def sum_of_squares(x: Array) -> float:
     return float(_sum_of_squares(x))
 
 
-@compiled
+@native_or_compiled
 def _sgd(p, g, lr, scale, decay):
     for i in range(p.size):
         p[i] -= lr * (scale * g[i] + decay * p[i])
@@ -285,7 +285,7 @@ def sgd_into(p: Array, g: Array, lr: float, scale: float, decay: float) -> None:
     _sgd(p, g, *_scalars(p, lr, scale, decay))
 
 
-@compiled
+@native_or_compiled
 def _momentum(p, g, m, lr, mu, scale, decay):
     for i in range(p.size):
         m[i] = mu * m[i] + (scale * g[i] + decay * p[i])
@@ -298,7 +298,7 @@ def momentum_into(p: Array, g: Array, m: Array, lr: float, mu: float, scale: flo
     _momentum(p, g, m, *_scalars(p, lr, mu, scale, decay))
 
 
-@compiled
+@native_or_compiled
 def _nesterov(p, g, m, lr, mu, scale, decay):
     for i in range(p.size):
         gradient = scale * g[i] + decay * p[i]
@@ -312,7 +312,7 @@ def nesterov_into(p: Array, g: Array, m: Array, lr: float, mu: float, scale: flo
     _nesterov(p, g, m, *_scalars(p, lr, mu, scale, decay))
 
 
-@compiled
+@native_or_compiled
 def _adam(p, g, m, v, lr, beta1, beta2, rest1, rest2, eps, fix1, fix2, scale, coupled, decoupled):
     for i in range(p.size):
         gradient = scale * g[i] + coupled * p[i]
@@ -342,7 +342,7 @@ def adam_into(
     _adam(p, g, m, v, *_scalars(p, lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, coupled, separate))
 
 
-@compiled
+@native_or_compiled
 def _lamb_direction(u, p, g, m, v, beta1, beta2, rest1, rest2, eps, fix1, fix2, scale, decay):
     for i in range(p.size):
         gradient = scale * g[i]
@@ -371,7 +371,7 @@ def lamb_direction_into(
     return sum_of_squares(p), sum_of_squares(u)
 
 
-@compiled
+@native_or_compiled
 def _lamb_step(p, u, step):
     for i in range(p.size):
         p[i] -= step * u[i]

@@ -1,4 +1,4 @@
-"""Operations of Llama-type models in Numba: gates and rotary positions.
+"""Operations of Llama-type models: gates and rotary positions. f32 runs in C++, with the bits of these loops.
 
 With grouped-query attention a row of x is (kv_heads, group + 2, d): for each key-value head its queries, its key and its value.
 """
@@ -6,7 +6,7 @@ With grouped-query attention a row of x is (kv_heads, group + 2, d): for each ke
 from __future__ import annotations
 
 from hpcai.core.xp import Array
-from hpcai.ops.jit import compiled
+from hpcai.ops.jit import native_or_compiled
 from hpcai.ops.reference.gated import GELU, SILU
 from hpcai.ops.sequence import _exp
 from hpcai.ops.signature import takes
@@ -15,7 +15,7 @@ _ANGLES = {"angles >= 1 and 2 * half <= d": "at least one row of angles, and at 
 _GROUPS = {"members >= 3 and size == 3 * kv_heads * (members - 2) * d": "a query, a key and a value for each query head"}
 
 
-@compiled
+@native_or_compiled
 def _gate(y, x, a, b):
     n, one = y.shape[1], x.dtype.type(1)
     for i in range(y.shape[0]):
@@ -35,7 +35,7 @@ def gate_into(y: Array, x: Array, gelu: bool = False) -> Array:
     return y
 
 
-@compiled
+@native_or_compiled
 def _gate_backward(dx, dy, x, a, b):
     n, one, three = dy.shape[1], x.dtype.type(1), x.dtype.type(3)
     for i in range(dy.shape[0]):
@@ -54,7 +54,7 @@ def gate_backward_into(dx: Array, dy: Array, x: Array, gelu: bool = False) -> Ar
     return dx
 
 
-@compiled
+@native_or_compiled
 def _rotary(y, x, cos, sin, scale):
     rows, kv_heads, members, d = x.shape
     group, half, one = members - 2, cos.shape[1], x.dtype.type(1)
@@ -89,7 +89,7 @@ def rotary_into(y: Array, x: Array, cos: Array, sin: Array, scale: float = 1.0) 
     return y
 
 
-@compiled
+@native_or_compiled
 def _rotary_backward(dx, dy, cos, sin, scale):
     rows, kv_heads, members, d = dx.shape
     group, half, one = members - 2, cos.shape[1], dx.dtype.type(1)

@@ -1,40 +1,85 @@
-"""Compiles functions with Numba and caches them on disk. If the cache cannot be written, as in a full home, each start compiles
-them again.
-"""
+"""Loops that Numba compiles at their first call. Only that call imports Numba, which costs a rank 1,300 file calls."""
 
 from __future__ import annotations
 
-import contextlib
+import functools
+import threading
+import types
+from collections.abc import Callable
 from typing import Any
 
-import numba
+from hpcai.ops import native
+
+_BUILDING = threading.RLock()
 
 
-class _OptionalCache:
-    """Numba's cache of one function, with I/O errors ignored."""
+class Loop:
+    """A function for Numba. Other loops may call it by its global name."""
 
-    def __init__(self, cache: Any):
-        self._cache = cache
+    def __init__(self, function: Any, build: Callable[[], Any]):
+        functools.update_wrapper(self, function)
+        self._build = build
+        self._dispatcher: Any = None
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._cache, name)
+    def dispatcher(self) -> Any:
+        """Return Numba's object for the function."""
+        with _BUILDING:
+            if self._dispatcher is None:
+                self._dispatcher = self._build()
+        return self._dispatcher
 
-    def load_overload(self, *args: Any) -> Any:
-        """Return the cached code for these types; None if it cannot be read."""
-        with contextlib.suppress(OSError):
-            return self._cache.load_overload(*args)
-        return None
+    def __call__(self, *arguments: Any) -> Any:
+        """Run Numba's code."""
+        return (self._dispatcher or self.dispatcher())(*arguments)
 
-    def save_overload(self, *args: Any) -> None:
-        """Cache the compiled code, if possible."""
-        with contextlib.suppress(OSError):
-            self._cache.save_overload(*args)
+
+class NativeLoop(Loop):
+    """A loop that has a twin for f32 in kernels/cpu/fused.cpp, with the same name, arguments and bits."""
+
+    def __init__(self, function: Any, build: Callable[[], Any]):
+        super().__init__(function, build)
+        self._twin = function.__name__.removeprefix("_")
+
+    def __call__(self, *arguments: Any) -> Any:
+        """Run the twin if it takes these arrays, else Numba's code."""
+        kernels = native.kernels()
+        if kernels is not None:
+            result = getattr(kernels.fused, self._twin)(*arguments)
+            if result is not NotImplemented:
+                return result
+        return super().__call__(*arguments)
 
 
 def compiled(function: Any) -> Any:
     """Return the function, compiled by Numba at its first call, without fast-math and without the GIL."""
-    dispatcher = numba.njit(nogil=True, error_model="numpy", boundscheck=False)(function)
-    with contextlib.suppress(RuntimeError):  # neither the package's folder nor the user's may be written to
-        dispatcher.enable_caching()
-        dispatcher._cache = _OptionalCache(dispatcher._cache)
-    return dispatcher
+    return Loop(function, lambda: _compiler().cached(_with_dispatchers(function)))
+
+
+def native_or_compiled(function: Any) -> Any:
+    """Like `compiled`, for a function that has a twin in the native kernels."""
+    return NativeLoop(function, lambda: _compiler().cached(_with_dispatchers(function)))
+
+
+def inlined(function: Any) -> Any:
+    """Return a function that Numba inlines into the loops that call it."""
+    return Loop(function, lambda: _compiler().inlined(_with_dispatchers(function)))
+
+
+def by_dtype(f32: Loop, other: Callable[[float], float]) -> Any:
+    """Return a function of one number, for compiled code only: `f32` for an f32, else `other`."""
+    return Loop(other, lambda: _compiler().by_dtype(f32.dispatcher(), other))
+
+
+def _compiler() -> Any:
+    from hpcai.ops import numba_compiler
+
+    return numba_compiler
+
+
+def _with_dispatchers(function: Any) -> Any:
+    """Return a copy of the function that sees Numba's objects in place of the loops that it calls."""
+    names = dict(function.__globals__)
+    for name in function.__code__.co_names:
+        if isinstance(names.get(name), Loop):
+            names[name] = names[name].dispatcher()
+    return types.FunctionType(function.__code__, names, function.__name__, function.__defaults__, function.__closure__)

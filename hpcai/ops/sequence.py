@@ -1,4 +1,4 @@
-"""Row-wise operations of sequence models in Numba: norms, embeddings, dropout, cross-entropy over a sharded vocabulary.
+"""Loops of sequence models (see jit.py): norms, embeddings, dropout, cross-entropy over a sharded vocabulary.
 
 A row is a token. As in fused.py there is no fast-math: sums are in f64, in a fixed order. An exponential in f32 is a
 polynomial (Cephes' expf, relative error 1e-7), because loops that call the C library for each element are not vectorised. An
@@ -8,23 +8,18 @@ exponential in f64 calls the library.
 from __future__ import annotations
 
 import math
-from typing import Any
 
-import numba
 import numpy as np
-from numba.extending import overload
 
 from hpcai.core.xp import Array
-from hpcai.ops.jit import compiled
+from hpcai.ops.jit import by_dtype, compiled, inlined, native_or_compiled
 from hpcai.ops.reference.rows import EPSILON
 from hpcai.ops.signature import U64, takes
-
-_inline: Any = numba.njit(inline="always", error_model="numpy")
 
 F = np.float32
 
 
-@_inline
+@inlined
 def _exp_f32(x):
     # e**x = 2**n e**r, |r| <= ln(2)/2. Two steps make r exact; bits make 2**n. NaN gives a huge number or NaN.
     x = min(max(x, F(-87.0)), F(88.0))
@@ -40,23 +35,15 @@ def _exp_f32(x):
     return p * np.int32((np.int32(n) + np.int32(127)) << np.int32(23)).view(np.float32)
 
 
-def _exp(x):
-    """e**x in the dtype of x. For compiled code only."""
-    raise NotImplementedError
-
-
-@overload(_exp, inline="always")
-def _exp_by_dtype(x):
-    if isinstance(x, numba.types.Float) and x.bitwidth == 32:
-        return lambda x: _exp_f32(x)
-    return lambda x: math.exp(x)
+_exp = by_dtype(_exp_f32, math.exp)
+"""e**x in the dtype of x. For compiled code only."""
 
 
 # GELU in f32 (fused.py has f64). Phi(x) is Abramowitz & Stegun's formula 26.2.17, absolute error 7.5e-8: one exponential serves
 # both Phi and its derivative phi.
 
 
-@_inline
+@inlined
 def _normal_f32(x):
     """(Phi(x), phi(x)) of the standard normal distribution."""
     density = _exp_f32(F(-0.5) * x * x)
@@ -66,7 +53,7 @@ def _normal_f32(x):
     return (tail if x < F(0.0) else F(1.0) - tail), density * F(0.3989422804)
 
 
-@compiled
+@native_or_compiled
 def gelu_f32(out, x):
     """out = x Phi(x). (n,) f32."""
     for i in range(x.size):
@@ -74,7 +61,7 @@ def gelu_f32(out, x):
         out[i] = x[i] * phi
 
 
-@compiled
+@native_or_compiled
 def gelu_backward_f32(dx, dy, x):
     """dx = dy (Phi(x) + x phi(x)). (n,) f32."""
     for i in range(x.size):
@@ -85,7 +72,7 @@ def gelu_backward_f32(dx, dy, x):
 # Norms: y = (x - mean) / sqrt(variance + EPSILON) * weight + bias of each row; RMS norms have no mean and no bias.
 
 
-@_inline
+@inlined
 def _sum_of_lanes(lanes):
     return ((lanes[0] + lanes[4]) + (lanes[1] + lanes[5])) + ((lanes[2] + lanes[6]) + (lanes[3] + lanes[7]))
 
@@ -175,7 +162,7 @@ def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
 # Embeddings.
 
 
-@compiled
+@native_or_compiled
 def _embed(y, tokens, table, first, positions, begin):
     for i in range(tokens.size):
         row, position = tokens[i] - first, (begin + i) % positions.shape[0]
@@ -204,7 +191,7 @@ def embed_into(y: Array, tokens: Array, table: Array, first: int = 0, positions:
     return y
 
 
-@compiled
+@native_or_compiled
 def _embed_backward(dtable, dpositions, dy, tokens, first):
     dtable[:] = 0
     dpositions[:] = 0
@@ -234,7 +221,7 @@ def embed_gradients_into(dtable: Array, dpositions: Array | None, dy: Array, tok
 # Dropout: only a key and the element's number decide whether an element is zeroed, so the result does not depend on the rank.
 
 
-@_inline
+@inlined
 def _mix(value):
     # The finaliser of SplitMix64 (Steele, Lea & Flood, OOPSLA 2014).
     value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
@@ -242,7 +229,7 @@ def _mix(value):
     return value ^ (value >> np.uint64(31))
 
 
-@compiled
+@native_or_compiled
 def _dropout(y, x, key, first, limit, scale):
     zero = x.dtype.type(0)
     for i in range(x.size):
@@ -306,7 +293,7 @@ def exponentials_into(out, sums, picked, logits, top, labels, first=0):
     _exponentials(out, sums, picked, logits, top, labels, first)
 
 
-@compiled
+@native_or_compiled
 def _cross_entropy_backward(out, sums, labels, first, scale):
     for i in range(out.shape[0]):
         factor = out.dtype.type(scale / sums[i])

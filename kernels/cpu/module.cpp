@@ -17,6 +17,7 @@
 #include "signature.hpp"
 #include "float_mode.hpp"
 #include "fold.hpp"
+#include "fused.hpp"
 #include "groups.hpp"
 #include "hpcai/blocks.hpp"
 #include "integers.hpp"
@@ -166,6 +167,7 @@ NB_MODULE(_native, m) {
     });
     add_node(m);
     add_executor(m);
+    add_fused(m);
     m.def("lanes", &simd_name);
     m.def("tables", &tables);
     m.def("encode_blocks", [](int format, Address x, Address memory, std::size_t n, Address scales, Address packed, bool stochastic, std::uint32_t key) {

@@ -1,4 +1,4 @@
-"""Compiles the CUDA kernels with NVRTC on the machine where they run, and caches them on disk.
+"""Compiles the CUDA kernels with NVRTC on the machine where they run, once a node, and caches them on disk.
 
 cupy.RawModule can compile source too. But it always flushes subnormal numbers to zero (cupy/cupy#9576), so a GPU would not give
 the CPU's bits, and its cache does not notice a changed header.
@@ -6,14 +6,16 @@ the CPU's bits, and its cache does not notice a changed header.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
 import os
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from hpcai.core import files
+from hpcai.core import files, node_disk
 from hpcai.core.version import PACKAGE_DIR
 
 FUSED = {"attention.cu"}
@@ -50,13 +52,27 @@ def _module(xp: Any, file: str, capability: str) -> Any:
     name = f"hpcai-{Path(file).stem}-{hashlib.sha256(cache_key).hexdigest()[:24]}.cubin"
     cubin = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser() / name
     if not cubin.exists():
-        binary, _ = xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)
-        try:
-            _write(cubin, binary)
-        except OSError:  # a home that is read-only, or full
-            cubin = Path(_folder_of_process().name) / name
-            _write(cubin, binary)
+        with node_disk.turn_to_compile(f"nvrtc-{Path(file).stem}"):
+            cubin = _find_or_compile(cubin, lambda: xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)[0])
     return xp.RawModule(path=str(cubin))
+
+
+def _find_or_compile(preferred: Path, compile_source: Callable[[], bytes]) -> Path:
+    """Return the file of the compiled code: `preferred`, or one on the node's disk if the home is read-only or full."""
+    places = [preferred]
+    if scratch := node_disk.scratch_folder():
+        places.append(scratch / "nvrtc" / preferred.name)
+    for cubin in places:
+        if cubin.exists():  # another rank of the node had its turn first
+            return cubin
+    binary = compile_source()
+    for cubin in places:
+        with contextlib.suppress(OSError):
+            _write(cubin, binary)
+            return cubin
+    cubin = Path(_folder_of_process().name) / preferred.name
+    _write(cubin, binary)
+    return cubin
 
 
 @functools.cache

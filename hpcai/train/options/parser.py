@@ -24,7 +24,7 @@ from hpcai.data import sources
 from hpcai.errors import UsageError
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.strategies import named as strategies
-from hpcai.train.options import compatibility, config_file, inherited, own_name, readers
+from hpcai.train.options import compatibility, inherited, own_name, readers
 from hpcai.train.options.options import FINE_TUNING, GROUPS, OWN_LR, RENAMED, SMALL_TABLE, Options, flag
 from hpcai.train.options.readers import Reader
 
@@ -201,6 +201,8 @@ def _parser(kind: type, description: str) -> Parser:
 def _from_file(kind: type, path: str) -> dict[str, Any]:
     """Return the options that a file gives. A null in the file means that the option is not given."""
     options = {}
+    from hpcai.train.options import config_file  # here, since importing yaml costs each rank 80 file calls
+
     values = {key.replace("-", "_"): value for key, value in config_file.read(path).items()}
     for name, value in _by_new_names(values, lambda name: f"{name} in {path}").items():
         if name == "config":

@@ -10,7 +10,6 @@ import json
 import os
 import platform
 import subprocess
-from importlib import metadata
 from typing import Any
 
 from hpcai.core import strict_json
@@ -44,6 +43,8 @@ def surroundings() -> dict[str, Any]:
 
 
 def _version(package: str) -> str:
+    from importlib import metadata  # here, since only rank 0 needs it
+
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:

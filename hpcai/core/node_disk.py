@@ -1,0 +1,112 @@
+"""A private folder on the node's own disk, and locks by which the processes of a node take turns."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import stat
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+SHARED_FILE_SYSTEMS = ("nfs", "lustre", "gpfs", "beegfs", "ceph", "cifs", "dvs", "fuse.", "panfs", "wekafs")
+"""How the types of file systems begin that other nodes may see too."""
+
+UNMAPPED_UID = 65534
+"""The owner that root's folders have in a container without privileges."""
+
+POLL_S = 0.05
+
+COMPILE_WAIT_S = 60.0
+"""How long a process waits for another that compiles the same code. After that it compiles too."""
+
+
+def is_shared(folder: Path, mounts: Path = Path("/proc/self/mounts")) -> bool:
+    """Return whether a folder is on a file system that other nodes may see; False if that is unknown."""
+    try:
+        lines = mounts.read_text(errors="surrogateescape").splitlines()
+    except OSError:
+        return False
+    types = {}
+    for line in lines:
+        _, mount_point, file_system, *_ = line.split(" ")
+        types[mount_point.replace("\\040", " ")] = file_system
+    real = Path(os.path.realpath(folder))
+    for parent in (real, *real.parents):
+        if str(parent) in types:
+            return types[str(parent)].startswith(SHARED_FILE_SYSTEMS)
+    return False
+
+
+def private_folder(parent: Path) -> Path:
+    """Return this user's folder in `parent`, and make it if it is missing.
+
+    Code is loaded from that folder, so no other user may be able to write to it or to replace it.
+
+    Raises: OSError.
+    """
+    parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    around = parent.stat()
+    is_open = around.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not around.st_mode & stat.S_ISVTX
+    if is_open or around.st_uid not in (0, UNMAPPED_UID, os.geteuid()):
+        raise PermissionError(f"other users may replace what is in {parent}")
+    folder = parent / f"hpcai-{os.geteuid()}"
+    with contextlib.suppress(FileExistsError):
+        folder.mkdir(mode=0o700)
+    status = folder.lstat()
+    is_private = status.st_uid == os.geteuid() and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    if not (stat.S_ISDIR(status.st_mode) and is_private):
+        raise PermissionError(f"{folder} is not a private folder of this user")
+    return folder
+
+
+def scratch_folder() -> Path | None:
+    """Return the private folder in the first of $TMPDIR, /tmp and /dev/shm that is local and allows one."""
+    for parent in (os.environ.get("TMPDIR", ""), "/tmp", "/dev/shm"):
+        if os.path.isabs(parent) and os.path.isdir(parent) and not is_shared(Path(parent)):
+            with contextlib.suppress(OSError):
+                return private_folder(Path(parent))
+    return None
+
+
+@contextlib.contextmanager
+def locked(path: Path, wait_s: float) -> Iterator[bool]:
+    """Hold an exclusive lock on a file during the body. The kernel releases it if the process is killed.
+
+    Yields: False if the lock was not had within `wait_s`, or if the file cannot be made or locked.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError:
+        descriptor = None
+    if descriptor is None:
+        yield False
+        return
+    try:
+        yield _acquire(descriptor, wait_s)
+    finally:
+        os.close(descriptor)
+
+
+def _acquire(descriptor: int, wait_s: float) -> bool:
+    deadline = time.monotonic() + wait_s
+    while True:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(POLL_S)
+        except OSError:
+            return False
+        else:
+            return True
+
+
+def turn_to_compile(name: str) -> contextlib.AbstractContextManager[bool]:
+    """Return a context in which no other process of this user and node compiles the code of this name."""
+    folder = scratch_folder()
+    if folder is None:
+        return contextlib.nullcontext(False)
+    return locked(folder / f"{name}.lock", COMPILE_WAIT_S)

@@ -1,0 +1,107 @@
+"""Numba, with a cache for many ranks: one process of a node compiles a function, and the others load its code.
+
+The cache is in $NUMBA_CACHE_DIR, else on the node's own disk, and never beside the source. If it cannot be written, each process
+compiles for itself.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import numba
+from numba.core import caching
+from numba.core.compiler_lock import global_compiler_lock
+from numba.extending import overload
+
+from hpcai.core import node_disk
+
+
+class _InConfiguredFolder(caching.CompileResultCacheImpl):
+    """Uses only numba.config.CACHE_DIR. Numba's other choices are the package's folder and the user's home."""
+
+    _locator_classes = caching.CompileResultCacheImpl._locator_classes[:1]
+
+
+class _NodeCache(caching.FunctionCache):
+    """The cache of one function. A process that misses it takes the node's turn, and keeps it until `turn` is closed."""
+
+    _impl_class = _InConfiguredFolder
+
+    def __init__(self, function: Any):
+        super().__init__(function)
+        self.turn = contextlib.ExitStack()
+        self._lock_name = f"{function.__module__}.{function.__name__}"
+
+    def load_overload(self, *arguments: Any) -> Any:
+        """Return the cached code for these types; None if this process must compile it."""
+        code = self._load(*arguments)
+        if code is None:
+            self.turn.enter_context(node_disk.turn_to_compile(self._lock_name))
+            code = self._load(*arguments)
+        return code
+
+    def _load(self, *arguments: Any) -> Any:
+        try:
+            return super().load_overload(*arguments)
+        except Exception:  # unpickling a damaged file may raise anything
+            with contextlib.suppress(OSError):
+                self.flush()
+            return None
+
+    def save_overload(self, *arguments: Any) -> None:
+        """Cache the compiled code, if possible."""
+        with contextlib.suppress(Exception):  # a full disk, or a damaged index that could not be replaced
+            super().save_overload(*arguments)
+
+
+def cached(function: Any) -> Any:
+    """Return Numba's dispatcher of a function, with a cache if there is a folder for one."""
+    dispatcher = numba.njit(nogil=True, error_model="numpy", boundscheck=False)(function)
+    if numba.config.DISABLE_JIT or (cache := _open_cache(function)) is None:
+        return dispatcher
+    load_or_compile = dispatcher.compile
+
+    def compile_in_turn(signature: Any) -> Any:
+        with global_compiler_lock, cache.turn:
+            return load_or_compile(signature)
+
+    dispatcher._cache = cache
+    dispatcher.compile = compile_in_turn
+    return dispatcher
+
+
+def _open_cache(function: Any) -> _NodeCache | None:
+    configured = numba.config.CACHE_DIR
+    if not configured and (scratch := node_disk.scratch_folder()):
+        numba.config.CACHE_DIR = str(scratch / "numba")
+    try:
+        return _NodeCache(function)
+    except RuntimeError:  # there is no folder, or it cannot be written to
+        return None
+    finally:
+        numba.config.CACHE_DIR = configured  # for the program's own functions
+
+
+def inlined(function: Any) -> Any:
+    """Return Numba's dispatcher of a function that is always inlined."""
+    return numba.njit(inline="always", error_model="numpy")(function)
+
+
+def by_dtype(f32: Any, other: Callable[[float], float]) -> Any:
+    """Return a function that compiled code can call: `f32` for an f32, else `other`."""
+
+    def chosen(x: Any) -> Any:
+        return other(x)
+
+    @overload(chosen, inline="always")
+    def choose(x: Any) -> Any:
+        implementation = f32 if x == numba.types.float32 else other
+
+        def call(x: Any) -> Any:
+            return implementation(x)
+
+        return call
+
+    return chosen
