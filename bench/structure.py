@@ -24,7 +24,7 @@ LAYERS = {
         (
             "errors released",
             "core",
-            "ops checkpoint monitor",
+            "ops checkpoint monitor stage",
             "comm compress nn optim",
             "reduce parallel coupling data",
             "strategies inference torch embeddings",

@@ -3,17 +3,20 @@
     python -m tests.dist [--to FOLDER] [PYTHON ...]
 
 builds the sdist of this tree and from it a wheel for each Python (3.11 to 3.14, if installed), checks their lists of files,
-installs each wheel into its own environment, and trains the digits on 2 ranks, by mpirun and by the batch script that
-hpcai.submit writes. With the first Python it also installs without a compiler.
+installs each wheel into its own environment, and trains the digits on 2 ranks: by mpirun, and by the batch script that hpcai.submit
+writes, from a staged copy. Wheels are built and installed from a folder of wheels alone, as at a site without internet. With the
+first Python it also installs from a git URL, without a compiler.
 """
 
 import argparse
 import os
+import re
 import subprocess
 import sys
 import tarfile
 import tempfile
 import time
+import tomllib
 import zipfile
 from pathlib import Path
 
@@ -22,8 +25,11 @@ VERSIONS = ("3.11", "3.12", "3.13", "3.14")
 GENERATED = ("PKG-INFO", "setup.cfg", "hpcai.egg-info/")
 """What setuptools adds to an sdist."""
 LEFT_OUT = (".ci/", ".gitignore")
+NEED_EXTRAS = ("hpcai.serve", "hpcai.torch")
 SHARED = ("slurm", "containers")
 STEPS = "12"
+BUILD_TOOLS = ("cmake", "ninja")
+"""What the build asks for beyond pyproject.toml, on a machine that lacks them."""
 
 
 def main():
@@ -38,10 +44,11 @@ def main():
     with tempfile.TemporaryDirectory(prefix="hpcai-dist-") as folder:
         scratch = Path(folder)
         sdist, tree = make_sdist(scratch, chosen.to, pythons[0])
+        url = make_repository(tree, scratch / "repository")
         for i, python in enumerate(pythons):
             wheel = make_wheel(python, tree, scratch / f"wheel-{i}", chosen.to)
             try_wheel(python, wheel, scratch / f"environment-{i}")
-        without_compiler(pythons[0], tree, scratch / "without")
+        without_compiler(pythons[0], url, scratch / "without")
     say(f"{sdist.name} and {len(pythons)} wheel{'s' * (len(pythons) > 1)} are in {chosen.to}")
 
 
@@ -93,6 +100,20 @@ def environment(python, folder):
     return folder / "bin" / "python"
 
 
+def offline(wheels):
+    """Return the variables with which pip knows no index and no settings, only a folder of wheels."""
+    return {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(wheels)}
+
+
+def make_repository(tree, folder):
+    """Commit the unpacked sdist to a new repository, and return its URL for pip."""
+    run("git", "init", "-q", folder)
+    git = ("git", "-C", folder, f"--work-tree={tree}", "-c", "user.name=test", "-c", "user.email=test@example.invalid")
+    run(*git, "add", "--all")
+    run(*git, "commit", "-q", "--no-gpg-sign", "-m", "sdist")
+    return f"git+{folder.as_uri()}"
+
+
 def make_sdist(scratch, to, python):
     """Build the sdist. Return its path and the unpacked tree, the only input of the wheels."""
     tool = environment(python, scratch / "tool")
@@ -112,7 +133,10 @@ def make_sdist(scratch, to, python):
 def make_wheel(python, tree, folder, to):
     """Build a wheel of the unpacked sdist, kernels required, and check its list of files."""
     tool = environment(python, folder)
-    run(tool, "-m", "pip", "wheel", "-q", "--no-deps", "-w", folder / "made", tree, env={"HPCAI_KERNELS": "required"})
+    requirements = tomllib.loads((tree / "pyproject.toml").read_text())["build-system"]["requires"]
+    run(tool, "-m", "pip", "download", "-q", "-d", folder / "wheels", *requirements, *BUILD_TOOLS)
+    variables = offline(folder / "wheels") | {"HPCAI_KERNELS": "required"}
+    run(tool, "-m", "pip", "wheel", "-q", "--no-deps", "-w", folder / "made", tree, env=variables)
     wheel = next((folder / "made").glob("*.whl"))
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
@@ -134,7 +158,9 @@ def make_wheel(python, tree, folder, to):
 def try_wheel(python, wheel, folder):
     """Install the wheel into an empty environment and train in an empty folder, by mpirun and by the batch script."""
     tool = environment(python, folder)
-    run(tool, "-m", "pip", "install", "-q", f"{wheel}[mpich]")
+    wheels = folder.with_name(f"{folder.name}-wheels")
+    run(tool, "-m", "pip", "wheel", "-q", "-w", wheels, f"{wheel}[mpich]")
+    run(tool, "-m", "pip", "install", "-q", f"{wheels / wheel.name}[mpich]", env=offline(wheels))
     here = folder / "here"
     here.mkdir()
     path = {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}"}
@@ -154,10 +180,17 @@ def try_wheel(python, wheel, folder):
         "by-script",
     )
     (here / "train.sbatch").write_text(run(*submit, cwd=here, env=path))
-    output = run("bash", "train.sbatch", cwd=here, env=path | {"HPCAI_LAUNCHER_OPTIONS": "-n 2"}, timeout=120)
+    disk = folder.with_name(f"{folder.name}-disk")
+    settings = {"HPCAI_LAUNCHER_OPTIONS": "-n 2", "HPCAI_STAGE": str(disk), "HPCAI_CACHE": str(here / "cache")}
+    output = run("bash", "train.sbatch", cwd=here, env=path | settings, timeout=300)
+    trained(output, f"{disk}/hpcai-" in output and "not staged" not in output)
     site = str(folder / "share/hpcai/slurm/site.sh")
     trained(output, (here / "by-script/summary.json").is_file() and site in (here / "train.sbatch").read_text())
-    say(f"{wheel.name} trains on 2 ranks, by mpirun and by a batch script")
+    say(f"{wheel.name} trains on 2 ranks, by mpirun and by a batch script from a staged copy")
+    for command in re.findall(r"^  python -m (hpcai\.\w+) ", run("python", "-m", "hpcai", cwd=here, env=path), re.MULTILINE):
+        if command not in NEED_EXTRAS:
+            run("python", "-m", command, "--help", cwd=here, env=path, timeout=120)
+    say("each command starts")
 
 
 def trained(output, also):
@@ -166,16 +199,18 @@ def trained(output, also):
         raise SystemExit(f"{output}\nexpected training on 2 ranks with kernels")
 
 
-def without_compiler(python, tree, folder):
-    """Check that a failing compiler gives a one-line warning, or a one-line error if kernels are required."""
+def without_compiler(python, url, folder):
+    """Install from a git URL. Check that a failing compiler gives a one-line warning, or a one-line error if kernels are required."""
     tool, none = environment(python, folder), {"CXX": "/nonexistent/c++"}
-    install = (tool, "-m", "pip", "install", "--no-deps", tree)
+    install = (tool, "-m", "pip", "install", "--no-deps", "--no-cache-dir", url)
     output = run(*install, env=none | {"HPCAI_KERNELS": "required"}, fails=True)
     once(output, "hpcai: HPCAI_KERNELS=required, but the native kernels could not be built (Could not find")
     output = run(*install, "-v", env={"CXXFLAGS": "-Wfatal-errors -Dsize_t=@"})  # which no C++ header survives
     once(output, "hpcai: installing without native kernels: numpy does their work, slower")
     once(next(folder.glob("lib/*/site-packages/hpcai/build_error.txt")).read_text(), " error: ")
-    say("if the compiler fails it installs, and keeps the first error; where kernels are required it ends with one line")
+    say(
+        "from a git URL: if the compiler fails it installs, and keeps the first error; where kernels are required it ends with one line"
+    )
 
 
 def once(output, line):

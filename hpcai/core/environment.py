@@ -85,6 +85,7 @@ VARIABLES: dict[str, Variable] = {
     "RANKS_PER_NODE": _count(1),
     "REACH": _one_of("0", "1"),
     "SITE": _TEXT,
+    "STAGE": _TEXT,
     "STAGED_BYTES": _count(0),
     "TIMEOUT_S": Variable(_is_timeout, VALID_TIMEOUTS),
     "ZERO_COPY": _one_of("0", "1"),

@@ -1,4 +1,4 @@
-"""Atomic writing of files."""
+"""Atomic writing of files, and the folder of cached ones."""
 
 from __future__ import annotations
 
@@ -6,6 +6,12 @@ import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
+
+
+def cache_folder() -> Path:
+    """Return $HPCAI_CACHE, else $XDG_CACHE_HOME/hpcai, else ~/.cache/hpcai."""
+    base = os.environ.get("HPCAI_CACHE") or os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "hpcai")
+    return Path(os.path.expanduser(base))
 
 
 @contextlib.contextmanager

@@ -39,6 +39,11 @@ def is_shared(folder: Path, mounts: Path = Path("/proc/self/mounts")) -> bool:
     return False
 
 
+def private_path(parent: Path) -> Path:
+    """Return the path of this user's folder in `parent`."""
+    return parent / f"hpcai-{os.geteuid()}"
+
+
 def private_folder(parent: Path) -> Path:
     """Return this user's folder in `parent`, and make it if it is missing.
 
@@ -51,7 +56,7 @@ def private_folder(parent: Path) -> Path:
     is_open = around.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not around.st_mode & stat.S_ISVTX
     if is_open or around.st_uid not in (0, UNMAPPED_UID, os.geteuid()):
         raise PermissionError(f"other users may replace what is in {parent}")
-    folder = parent / f"hpcai-{os.geteuid()}"
+    folder = private_path(parent)
     with contextlib.suppress(FileExistsError):
         folder.mkdir(mode=0o700)
     status = folder.lstat()

@@ -1,0 +1,76 @@
+"""The environment as one tar file on the shared file system, which later jobs use again."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import os
+import tarfile
+import time
+from pathlib import Path
+
+from hpcai.core import files, node_disk
+from hpcai.errors import DataError
+from hpcai.stage import contents
+from hpcai.stage.contents import Entry, Installation
+
+SIZES = "sizes.json"
+"""The file of a copy that lists its files and their sizes; null stands for a link or a folder."""
+
+KEEP_S = 24 * 3600
+"""Packing an archive removes those that no job has used for this long."""
+
+PACK_WAIT_S = 1800.0
+
+
+def find_or_pack(installation: Installation, listed: list[Entry]) -> Path:
+    """Return the archive of these entries. Raises: OSError; DataError if the environment changes while it is packed."""
+    key = contents.fingerprint(listed)
+    folder = files.cache_folder().absolute() / "environments"
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    path = folder / f"{key}.tar"
+    with node_disk.locked(folder / "lock", PACK_WAIT_S):  # without a lock, two jobs only do the same work
+        if path.exists():
+            os.utime(path)
+            return path
+        _remove_old(folder)
+        with files.replacing(path) as temporary:
+            _pack(listed, temporary)
+            if contents.fingerprint(contents.entries(installation)) != key:
+                raise DataError(f"{installation.prefix} changed while it was packed")
+    return path
+
+
+def _remove_old(folder: Path) -> None:
+    for path in folder.glob("*.tar"):  # also those that a killed job left unfinished
+        with contextlib.suppress(FileNotFoundError):
+            if time.time() - path.stat().st_mtime > KEEP_S:
+                path.unlink()
+
+
+def _pack(listed: list[Entry], path: Path) -> None:
+    sizes = {entry.name: entry.size if entry.source or entry.text else None for entry in listed if not entry.is_bytecode}
+    with tarfile.open(path, "w", copybufsize=1 << 20) as archive:
+        for entry in (*listed, Entry(SIZES, text=json.dumps(sizes))):
+            _add(archive, entry)
+
+
+def _add(archive: tarfile.TarFile, entry: Entry) -> None:
+    member = tarfile.TarInfo(entry.name)
+    member.mode = 0o700
+    member.mtime = int(time.time())
+    if entry.source:
+        with open(entry.source, "rb") as file:
+            status = os.fstat(file.fileno())
+            member.size = status.st_size
+            member.mode = 0o600 | status.st_mode & 0o100
+            member.mtime = int(status.st_mtime)  # bytecode is valid only beside a source of the same time
+            archive.addfile(member, file)
+    elif entry.text:
+        member.size = len(entry.text)
+        archive.addfile(member, io.BytesIO(entry.text.encode("ascii")))
+    else:
+        member.type = tarfile.SYMTYPE if entry.link else tarfile.DIRTYPE
+        member.linkname = entry.link
+        archive.addfile(member)

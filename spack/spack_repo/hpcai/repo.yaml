@@ -1,0 +1,3 @@
+repo:
+  namespace: hpcai
+  api: v2.0
