@@ -13,7 +13,7 @@ from hpcai.ops import native
 _BUILDING = threading.RLock()
 
 
-class Loop:
+class NumbaLoop:
     """A function for Numba. Other loops may call it by its global name."""
 
     def __init__(self, function: Any, build: Callable[[], Any]):
@@ -33,7 +33,7 @@ class Loop:
         return (self._dispatcher or self.dispatcher())(*arguments)
 
 
-class NativeLoop(Loop):
+class NativeLoop(NumbaLoop):
     """A loop that has a twin for f32 in kernels/cpu/fused.cpp, with the same name, arguments and bits."""
 
     def __init__(self, function: Any, build: Callable[[], Any]):
@@ -52,7 +52,7 @@ class NativeLoop(Loop):
 
 def compiled(function: Any) -> Any:
     """Return the function, compiled by Numba at its first call, without fast-math and without the GIL."""
-    return Loop(function, lambda: _compiler().cached(_with_dispatchers(function)))
+    return NumbaLoop(function, lambda: _compiler().cached(_with_dispatchers(function)))
 
 
 def native_or_compiled(function: Any) -> Any:
@@ -62,12 +62,12 @@ def native_or_compiled(function: Any) -> Any:
 
 def inlined(function: Any) -> Any:
     """Return a function that Numba inlines into the loops that call it."""
-    return Loop(function, lambda: _compiler().inlined(_with_dispatchers(function)))
+    return NumbaLoop(function, lambda: _compiler().inlined(_with_dispatchers(function)))
 
 
-def by_dtype(f32: Loop, other: Callable[[float], float]) -> Any:
+def by_dtype(f32: NumbaLoop, other: Callable[[float], float]) -> Any:
     """Return a function of one number, for compiled code only: `f32` for an f32, else `other`."""
-    return Loop(other, lambda: _compiler().by_dtype(f32.dispatcher(), other))
+    return NumbaLoop(other, lambda: _compiler().by_dtype(f32.dispatcher(), other))
 
 
 def _compiler() -> Any:
@@ -80,6 +80,6 @@ def _with_dispatchers(function: Any) -> Any:
     """Return a copy of the function that sees Numba's objects in place of the loops that it calls."""
     names = dict(function.__globals__)
     for name in function.__code__.co_names:
-        if isinstance(names.get(name), Loop):
+        if isinstance(names.get(name), NumbaLoop):
             names[name] = names[name].dispatcher()
     return types.FunctionType(function.__code__, names, function.__name__, function.__defaults__, function.__closure__)

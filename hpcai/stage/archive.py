@@ -13,7 +13,7 @@ from pathlib import Path
 from hpcai.core import files, node_disk
 from hpcai.errors import DataError
 from hpcai.stage import contents
-from hpcai.stage.contents import Entry, Installation
+from hpcai.stage.contents import Installation, StagedFile
 
 SIZES = "sizes.json"
 """The file of a copy that lists its files and their sizes; null stands for a link or a folder."""
@@ -24,7 +24,7 @@ KEEP_S = 24 * 3600
 PACK_WAIT_S = 1800.0
 
 
-def find_or_pack(installation: Installation, listed: list[Entry]) -> Path:
+def find_or_pack(installation: Installation, listed: list[StagedFile]) -> Path:
     """Return the archive of these entries. Raises: OSError; DataError if the environment changes while it is packed."""
     key = contents.fingerprint(listed)
     folder = files.cache_folder().absolute() / "environments"
@@ -49,14 +49,14 @@ def _remove_old(folder: Path) -> None:
                 path.unlink()
 
 
-def _pack(listed: list[Entry], path: Path) -> None:
+def _pack(listed: list[StagedFile], path: Path) -> None:
     sizes = {entry.name: entry.size if entry.source or entry.text else None for entry in listed if not entry.is_bytecode}
     with tarfile.open(path, "w", copybufsize=1 << 20) as archive:
-        for entry in (*listed, Entry(SIZES, text=json.dumps(sizes))):
+        for entry in (*listed, StagedFile(SIZES, text=json.dumps(sizes))):
             _add(archive, entry)
 
 
-def _add(archive: tarfile.TarFile, entry: Entry) -> None:
+def _add(archive: tarfile.TarFile, entry: StagedFile) -> None:
     member = tarfile.TarInfo(entry.name)
     member.mode = 0o700
     member.mtime = int(time.time())

@@ -27,7 +27,7 @@ CONTAINER_VARIABLES = ("APPTAINER_CONTAINER", "SINGULARITY_CONTAINER", "SHIFTER_
 BLOCK_BYTES = 4096
 
 
-class Entry(NamedTuple):
+class StagedFile(NamedTuple):
     """One file, folder or link of the copy."""
 
     name: str
@@ -72,7 +72,7 @@ def this_installation() -> Installation:
     )
 
 
-def entries(installation: Installation) -> list[Entry]:
+def entries(installation: Installation) -> list[StagedFile]:
     """Return all that the copy has. Cost: one file call for each file."""
     prefix = installation.prefix
     found = []
@@ -80,7 +80,7 @@ def entries(installation: Installation) -> list[Entry]:
         if path.name in COPIED_FROM_PREFIX:
             found += _tree(path, f"env/{path.name}", top=prefix)
         else:
-            found.append(Entry(f"env/{path.name}", link=str(path)))
+            found.append(StagedFile(f"env/{path.name}", link=str(path)))
 
     moved = {}
     stdlib = installation.stdlib
@@ -97,33 +97,33 @@ def entries(installation: Installation) -> list[Entry]:
     site_packages = f"env/{installation.site_packages.relative_to(prefix)}"
     first_line = f"import {STAGED_MODULE}; {STAGED_MODULE}.activate({moved!a}, {checkout!a})\n"
     found += _tree(Path(__file__).with_name("startup.py"), f"{site_packages}/{STAGED_MODULE}.py", top=prefix)
-    found.append(Entry(f"{site_packages}/00-hpcai-staged.pth", text=first_line, size=len(first_line)))
+    found.append(StagedFile(f"{site_packages}/00-hpcai-staged.pth", text=first_line, size=len(first_line)))
     return found
 
 
-def fingerprint(listed: list[Entry]) -> str:
+def fingerprint(listed: list[StagedFile]) -> str:
     """Return a name for this state of an environment. It changes when a file is added, removed or written to."""
     stable = [entry for entry in listed if not entry.is_bytecode]
     return hashlib.sha256(ascii(stable).encode()).hexdigest()[:20]
 
 
-def disk_bytes(listed: list[Entry]) -> int:
+def disk_bytes(listed: list[StagedFile]) -> int:
     """Return about how much room the copy takes."""
     return sum(entry.size + BLOCK_BYTES for entry in listed)
 
 
-def _standard_library(stdlib: Path, name: str) -> Iterator[Entry]:
+def _standard_library(stdlib: Path, name: str) -> Iterator[StagedFile]:
     for neighbor in sorted(stdlib.parent.iterdir()):  # conda's modules load libssl and others from there
         if neighbor != stdlib:
-            yield Entry(f"{os.path.dirname(name)}/{neighbor.name}", link=str(neighbor))
+            yield StagedFile(f"{os.path.dirname(name)}/{neighbor.name}", link=str(neighbor))
     for path in sorted(stdlib.iterdir()):
         if any(fnmatch(path.name, pattern) for pattern in LINKED_FROM_STDLIB):
-            yield Entry(f"{name}/{path.name}", link=str(path))
+            yield StagedFile(f"{name}/{path.name}", link=str(path))
         else:
             yield from _tree(path, f"{name}/{path.name}", top=stdlib)
 
 
-def _checkout(package: Path, name: str) -> Iterator[Entry]:
+def _checkout(package: Path, name: str) -> Iterator[StagedFile]:
     package = package.resolve()
     yield from _tree(package, f"{name}/hpcai", top=package)
     for part in ("kernels/cuda", "kernels/include"):  # the source that NVRTC compiles
@@ -132,7 +132,7 @@ def _checkout(package: Path, name: str) -> Iterator[Entry]:
             yield from _tree(source, f"{name}/{part}", top=source)
 
 
-def _tree(path: Path, name: str, top: Path) -> Iterator[Entry]:
+def _tree(path: Path, name: str, top: Path) -> Iterator[StagedFile]:
     """Yield a file, or a folder with all that is in it. A link stays within the copy if its target is below `top`."""
     status = path.lstat()
     if stat.S_ISLNK(status.st_mode) and path.suffix in (".py", ".pyc") and path.exists():
@@ -140,11 +140,11 @@ def _tree(path: Path, name: str, top: Path) -> Iterator[Entry]:
     if stat.S_ISLNK(status.st_mode):
         target = os.path.normpath(path.parent / os.readlink(path))
         is_inside = Path(target).is_relative_to(top)
-        yield Entry(name, link=os.path.relpath(target, path.parent) if is_inside else os.path.realpath(path))
+        yield StagedFile(name, link=os.path.relpath(target, path.parent) if is_inside else os.path.realpath(path))
     elif stat.S_ISREG(status.st_mode):
-        yield Entry(name, source=str(path), size=status.st_size, changed_ns=status.st_ctime_ns)
+        yield StagedFile(name, source=str(path), size=status.st_size, changed_ns=status.st_ctime_ns)
     elif stat.S_ISDIR(status.st_mode):
-        yield Entry(name)
+        yield StagedFile(name)
         for child in sorted(os.listdir(path)):
             if path.name != "__pycache__" or _is_usual_bytecode(child):
                 yield from _tree(path / child, f"{name}/{child}", top)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.stage import archive, contents, node
-from hpcai.stage.node import Answer, Request
+from hpcai.stage.node import NodeAnswer, NodeRequest
 
 SLURM_GPU_VARIABLES = ("SLURM_GPU", "SLURM_TRES_", "SLURM_CPUS_PER_GPU", "SLURM_MEM_PER_GPU", "SLURM_NTASKS_PER_GPU")
 """How the variables begin by which a step would ask for the job's GPUs."""
@@ -61,7 +61,7 @@ def stage(disk: Path, launcher: NodeLauncher | None = None) -> str:
 
 def _stage(disk: Path, installation: contents.Installation, launcher: NodeLauncher) -> str:
     listed = contents.entries(installation)
-    request = Request(str(disk), contents.fingerprint(listed), contents.disk_bytes(listed))
+    request = NodeRequest(str(disk), contents.fingerprint(listed), contents.disk_bytes(listed))
     folder = node.copies_folder(disk)
     answers = _ask_nodes(launcher, request)
     if not all(answer.is_ready for answer in answers):
@@ -74,11 +74,11 @@ def _stage(disk: Path, installation: contents.Installation, launcher: NodeLaunch
     return str(folder / request.key / contents.PYTHON)
 
 
-def _ask_nodes(launcher: NodeLauncher, request: Request) -> list[Answer]:
+def _ask_nodes(launcher: NodeLauncher, request: NodeRequest) -> list[NodeAnswer]:
     """Return the answer of each node. Raises: HpcaiError if one fails or does not answer."""
     done = _run([*launcher.words, sys.executable, "-m", node.__name__, json.dumps(request)])
     lines = [line.partition(node.MARK)[2] for line in done.stdout.splitlines() if node.MARK in line]
-    answers = sorted(Answer(*json.loads(line)) for line in lines)
+    answers = sorted(NodeAnswer(*json.loads(line)) for line in lines)
     if failed := [answer for answer in answers if answer.error]:
         others = f" (and on {counted(len(failed) - 1, 'other node')})" if failed[1:] else ""
         raise HpcaiError(f"on {failed[0].host}{others}: {failed[0].error}")

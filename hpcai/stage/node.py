@@ -31,7 +31,7 @@ GRACE_S = 3600
 """A copy that no process uses is kept for this long after its last staging: the job's ranks may not have started yet."""
 
 
-class Request(NamedTuple):
+class NodeRequest(NamedTuple):
     """What a job asks of each node. Without `archive` the node only looks for the copy, and makes room for it."""
 
     disk: str
@@ -41,7 +41,7 @@ class Request(NamedTuple):
     broadcast: str = ""  # the archive on this node's disk, if sbcast has brought it
 
 
-class Answer(NamedTuple):
+class NodeAnswer(NamedTuple):
     """Whether a node has the copy, and else what prevents it, if anything."""
 
     host: str
@@ -54,19 +54,19 @@ def copies_folder(disk: Path) -> Path:
     return node_disk.private_path(disk) / "environments"
 
 
-def serve(request: Request) -> Answer:
+def serve(request: NodeRequest) -> NodeAnswer:
     """Do what a job asks of this node."""
     try:
-        return Answer(socket.gethostname(), _check_or_unpack(request))
+        return NodeAnswer(socket.gethostname(), _check_or_unpack(request))
     except OSError as error:
-        return Answer(socket.gethostname(), False, str(error))
+        return NodeAnswer(socket.gethostname(), False, str(error))
     finally:
         if request.broadcast:
             with contextlib.suppress(OSError):
                 os.unlink(request.broadcast)
 
 
-def _check_or_unpack(request: Request) -> bool:
+def _check_or_unpack(request: NodeRequest) -> bool:
     folder = _prepare_folder(Path(request.disk))
     copy = folder / request.key
     with node_disk.locked(folder / "lock", WAIT_S) as is_locked:
@@ -128,7 +128,7 @@ def _is_in_use(copy: Path) -> bool:
     return False
 
 
-def _sources(request: Request, folder: Path) -> list[str]:
+def _sources(request: NodeRequest, folder: Path) -> list[str]:
     """Return the archives to try, the nearest first. Raises: OSError if the disk has no room for the copy."""
     if request.broadcast and shutil.disk_usage(folder).free < request.disk_bytes:
         Path(request.broadcast).unlink(missing_ok=True)
@@ -156,5 +156,5 @@ def _unpack(sources: list[str], copy: Path) -> None:
 
 
 if __name__ == "__main__":
-    answer = serve(Request(*json.loads(sys.argv[1])))
+    answer = serve(NodeRequest(*json.loads(sys.argv[1])))
     sys.stdout.write(f"{MARK}{json.dumps(answer)}\n")

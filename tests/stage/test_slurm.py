@@ -4,6 +4,7 @@ import os
 import shlex
 import shutil
 import subprocess
+import sys
 import sysconfig
 
 import pytest
@@ -59,7 +60,7 @@ def test_ranks_import_from_their_nodes_and_the_copy_serves_again(slurm, tmp_path
     )
     (tmp_path / "job").write_text(script)
     options = ("--parsable", "-N2", "--ntasks-per-node=1", f"--output={tmp_path}/log")
-    variables = environment(HPCAI_CACHE=str(tmp_path / "cache"))
+    variables = environment(HPCAI_CACHE=str(tmp_path / "cache"), LD_LIBRARY_PATH=f"{sys.prefix}/lib")  # the site's MPI
     job = slurm.say("sbatch", *options, tmp_path / "job", env=variables, cwd=os.path.dirname(PACKAGE_DIR))
     assert slurm.ends(job, limit=400) == "COMPLETED", slurm.about(job)
 

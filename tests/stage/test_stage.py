@@ -114,7 +114,7 @@ def test_a_broadcast_that_was_cut_off_is_replaced_by_the_shared_archive(tiny, tm
     listed = contents.entries(tiny)
     tar, cut = archive.find_or_pack(tiny, listed), tmp_path / "cut.tar"
     cut.write_bytes(tar.read_bytes()[:20_000])
-    request = node.Request(str(tmp_path / "disk"), "key", 0, str(tar), str(cut))
+    request = node.NodeRequest(str(tmp_path / "disk"), "key", 0, str(tar), str(cut))
     assert node.serve(request).is_ready
     assert not cut.exists()
 
@@ -134,7 +134,7 @@ def test_a_full_disk_is_named_and_left_empty(tiny, tmp_path, monkeypatch):
 
 def test_a_shared_folder_is_no_disk_of_the_node(tmp_path, monkeypatch):
     monkeypatch.setattr(node_disk, "is_shared", lambda folder: True)
-    assert "is on a shared file system" in node.serve(node.Request(str(tmp_path), "key", 0)).error
+    assert "is on a shared file system" in node.serve(node.NodeRequest(str(tmp_path), "key", 0)).error
 
 
 @pytest.mark.parametrize(
@@ -192,8 +192,8 @@ def test_a_running_python_keeps_its_copy(tmp_path):
     with subprocess.Popen([copy_python, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as rank:
         assert [Path(file).is_relative_to(copy) for file in rank.stdout.readline().split(";")] == [True] * 3
         make_old(copy)
-        node.serve(node.Request(str(disk), "another", 0))
+        node.serve(node.NodeRequest(str(disk), "another", 0))
         assert copies(disk) == {copy}
         rank.communicate("\n", timeout=60)
-    node.serve(node.Request(str(disk), "another", 0))
+    node.serve(node.NodeRequest(str(disk), "another", 0))
     assert copies(disk) == set()
