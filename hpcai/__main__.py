@@ -23,6 +23,7 @@ COMMANDS = {
     "submit": "write and submit a batch script for Slurm or PBS",
     "stage": "copy the Python environment to the nodes' own disks",
     "doctor": "check and tune MPI, memory and kernels on this machine",
+    "bench": "compare hpcai with this site's MPI, or forecast a step on more nodes",
     "coupling": "print the folder of the C header and the Fortran module for solvers",
     "torch": "run a PyTorch program over MPI unchanged",
     "torch.horovod": "run a Horovod program unchanged",
