@@ -39,7 +39,8 @@ struct Parameter<Array<T>> {
         if (!PyObject_TypeCheck(x.ptr(), ndarray)) return false;
         auto* array = reinterpret_cast<PyArrayObject*>(x.ptr());
         if (PyArray_TYPE(array) != kTypeNumber<std::remove_const_t<T>>) return false;
-        return std::is_const_v<T> ? PyArray_ISCARRAY_RO(array) : PyArray_ISCARRAY(array);
+        if (!PyArray_ISNBO(PyArray_DESCR(array)->byteorder)) return false;
+        return PyArray_CHKFLAGS(array, std::is_const_v<T> ? NPY_ARRAY_CARRAY_RO : NPY_ARRAY_CARRAY);
     }
 
     static Array<T> from(nb::handle x) {
