@@ -29,6 +29,7 @@ srun --mpi={plugin} bash -c '{strace} {folder}/trace-$SLURM_PROCID "$@"' - \\
 srun -n 2 --ntasks-per-node=1 --mpi=none sh -c 'echo $(hostname) has $(ls {copies})'
 rm {folder}/cache/environments/*.tar
 test "$({python} -m hpcai.stage /dev/shm)" = "$python"
+PATH={folder}/venv/bin:$PATH HPCAI_SITE={folder}/site.sh bash slurm/train.sbatch --steps 2 --hidden 16 --run-dir {folder}/by-script
 echo 'VALUE = 2' > {mine}
 srun -N 1 -n 1 -w node2 --mpi=none mount -t tmpfs -o size=1m tmpfs /dev/shm
 {python} -m hpcai.stage /dev/shm || echo "exit code $?"
@@ -59,13 +60,14 @@ def test_ranks_import_from_their_nodes_and_the_copy_serves_again(slurm, tmp_path
         mine=small_environment.site_packages(tmp_path / "venv") / "mine.py",
     )
     (tmp_path / "job").write_text(script)
+    (tmp_path / "site.sh").write_text("export HPCAI_STAGE=/dev/shm\n")
     options = ("--parsable", "-N2", "--ntasks-per-node=1", f"--output={tmp_path}/log")
     variables = environment(HPCAI_CACHE=str(tmp_path / "cache"), LD_LIBRARY_PATH=f"{sys.prefix}/lib")  # the site's MPI
     job = slurm.say("sbatch", *options, tmp_path / "job", env=variables, cwd=os.path.dirname(PACKAGE_DIR))
     assert slurm.ends(job, limit=400) == "COMPLETED", slurm.about(job)
 
     log = (tmp_path / "log").read_text()
-    assert "ranks          2" in log
+    assert log.count("ranks          2") == 2
     for rank in (0, 1):
         trace = tmp_path / f"trace-{rank}"
         assert calls_below(trace, tmp_path / "venv", PACKAGE_DIR) == []
@@ -75,6 +77,7 @@ def test_ranks_import_from_their_nodes_and_the_copy_serves_again(slurm, tmp_path
     (key,) = {line.split()[2] for line in log.splitlines() if line.startswith("node")}
     assert f"node1 has {key} lock\n" in log
     assert f"node2 has {key} lock\n" in log
+    assert f"{COPIES}/{key}/env/bin/python -m hpcai.train" in log  # the batch script's command
     assert not list(tmp_path.glob("cache/environments/*.tar"))
     assert "hpcai.stage: error: the environment is not staged: on node2: expected " in log
     assert log.endswith("exit code 1\n")
