@@ -91,6 +91,7 @@ VARIABLES: dict[str, Variable] = {
     "REACH": _one_of("0", "1"),
     "RESTARTS": _count(0),
     "SITE": _TEXT,
+    "STAGE": _TEXT,
     "STAGED_BYTES": _count(0),
     "SWEEP_INDEX": _count(0),
     "TIMEOUT_S": Variable(_is_timeout, VALID_TIMEOUTS),
