@@ -179,6 +179,7 @@ def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
         time.sleep(2)  # a checkpoint that is being written is complete, and there are no more steps
         if OPEN_MPI:
             run.wait(lambda: "ranks or a node were lost; requeued" in run.log(), "the requeue")
+            time.sleep(2)  # DOWN starts the job at once, which fails in the second of its end
             slurm.run("scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=killed")  # instead of SlurmdTimeout
         run.finish()
         assert "NodeList=node[1,3]" in slurm.say("scontrol", "show", "job", run.job)
