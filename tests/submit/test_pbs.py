@@ -263,3 +263,15 @@ def test_mpirun_gives_each_rank_its_own_cores(pbs, tmp_path, capsys, ranks):
         pytest.skip("the processors are threads of one core")
     assert len(bound) == ranks
     assert len({cpu for rank in bound for cpu in rank}) == sum(map(len, bound)) > len(cpus) // 2
+
+
+@pytest.mark.slow
+def test_training_goes_on_if_mpirun_ends_with_0_before_the_run_is_finished(pbs, tmp_path, capsys, monkeypatch):
+    """As it does when it loses a node."""
+    pretend(monkeypatch, tmp_path / "bin", mpirun="#!/bin/sh\n")
+    (tmp_path / "site.sh").write_text(f"PATH={tmp_path}/bin:$PATH")
+    code, out, _ = run(
+        capsys, "--scheduler=pbs", "--nodes=2", "--site=site.sh", "--max-restarts=1", "--follow", "--", "--steps=1"
+    )
+    assert (code, pbs.jobs()) == (85, ["1", "2"])
+    assert "ranks or a node were lost; requeued as job 2." in out

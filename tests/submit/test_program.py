@@ -96,3 +96,9 @@ def test_the_first_exit_code_counts_although_srun_terminated_a_slower_rank(monke
 def test_a_server_with_a_wrong_option_is_not_requeued(monkeypatch, tmp_path):
     does = "echo 'srun: error: n1: task 0: Exited with exit code 2' >&2; exit 143"
     assert script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{script.serve(script.Job())}")[::2] == (2, "")
+
+
+@pytest.mark.parametrize("first, code", [("exited with code 3", 3), ("died from signal 9", 143)])
+def test_the_first_exit_code_counts_in_the_words_of_pals_too(monkeypatch, tmp_path, first, code):
+    does = f"printf '%s\\n' 'x3001c0s1b0n0: rank 2 {first}' 'x3001c0s1b0n0: rank 0 exited with code 85' >&2; exit 143"
+    assert script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{PROGRAM}")[0] == code
