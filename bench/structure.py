@@ -24,7 +24,7 @@ LAYERS = {
         (
             "errors released",
             "core",
-            "ops monitor",
+            "ops monitor stage",
             "comm compress nn optim",
             "checkpoint",
             "reduce parallel coupling data",
