@@ -6,6 +6,10 @@ import itertools
 import sys
 from collections.abc import Sequence
 
+from hpcai.bench import options
+from hpcai.comm.command import run_main
+from hpcai.comm.communicator import Communicator
+
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run with these arguments (default: the command line's), and return the exit code."""
@@ -14,7 +18,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from hpcai.bench import forecast
 
         return forecast.main(arguments)
-    raise NotImplementedError
+    return run_main("hpcai.bench", arguments, _compare, options.parse)
+
+
+def _compare(comm: Communicator, arguments: Sequence[str]) -> None:
+    chosen = comm.on_root(lambda: options.parse(arguments))
+    from hpcai.bench import run  # it loads hpcai.train, which --help and --forecast do not wait for
+
+    run.compare(comm, chosen)
 
 
 if __name__ == "__main__":

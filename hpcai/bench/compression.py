@@ -1,0 +1,142 @@
+"""The mean of a gradient with each --compress, against MPI's uncompressed all-reduce."""
+
+from __future__ import annotations
+
+import math
+import warnings
+
+import numpy as np
+
+from hpcai.bench import collectives, sizes
+from hpcai.bench.kinds import KINDS
+from hpcai.bench.patterns import KnownValues
+from hpcai.bench.results import CodecDuel, side_time
+from hpcai.bench.setting import BenchSetting
+from hpcai.bench.site_mpi import SiteMpi, finishing
+from hpcai.bench.sweep import Contest, LeftOut
+from hpcai.bench.timing import Budget
+from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array, to_host, to_library
+from hpcai.reduce.combine import ErrorFeedbackState, total_residual
+from hpcai.reduce.counting import bytes_between_nodes
+from hpcai.reduce.named import by_name
+from hpcai.reduce.reducer import Reducer
+
+F32 = np.dtype(np.float32)
+
+FIRST_BYTES = 64 << 10
+"""The gradient grows from about this size, as long as time and memory allow."""
+
+MATRIX_SIDE = 2048
+"""PowerSGD sees the gradient as square matrices with at most this side."""
+
+TOLERANCE = 1e-4
+"""Far above the rounding of a mean of standard normal values, and below what a codec leaves out."""
+
+ARRAYS = 12
+"""The gradient, the arrays of the sides, those of the check, and scratch memory."""
+
+STATE_ARRAYS = 2
+"""A codec's residuals."""
+
+
+def measure(setting: BenchSetting, budget: Budget) -> tuple[list[CodecDuel], LeftOut | None]:
+    """Return a row for each --compress at the largest size that fits, and the size that did not. Collective."""
+    comm = setting.comm
+    names = setting.options.compress
+    errors: dict[str, float] = {}
+    lengths = sizes.leading_to(max(1, setting.options.end // F32.itemsize), FIRST_BYTES // F32.itemsize, 4)
+    sweep = setting.sweep(
+        lambda nbytes: _contest(setting, nbytes // F32.itemsize, errors),
+        [n * F32.itemsize for n in lengths],
+        budget,
+        ARRAYS + STATE_ARRAYS * len(names),
+    )
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", UserWarning)  # of a codec that sends too much: the table shows it
+        measured = sweep.largest()
+        if measured is None:
+            return [], sweep.left_out
+        n = measured.nbytes // F32.itemsize
+        node_bytes = comm.on_root(lambda: [bytes_between_nodes(comm.layout, reducer_of(name, comm.size, n), n) for name in names])
+    mpi, _ = collectives.best_of_mpi(measured)
+    rows = [
+        CodecDuel(measured.nbytes, side_time(measured, name), mpi, compress=name, node_bytes=sent, error=errors[name])
+        for name, sent in zip(names, node_bytes, strict=True)
+    ]
+    return rows, sweep.left_out
+
+
+def random_gradient(rank: int, n: int) -> Array:
+    """Return a rank's gradient: n standard normal values."""
+    return np.random.default_rng(rank).standard_normal(n, np.float32)
+
+
+def reducer_of(name: str, ranks: int, n: int) -> Reducer:
+    """Return the reducer that --compress names, for a gradient of n elements."""
+    side = min(MATRIX_SIDE, math.isqrt(n))
+    area = side * side
+    return by_name(name, ranks, places=[(start, (side, side)) for start in range(0, n - area + 1, area)])
+
+
+class RepeatedMean:
+    """Reduces `x` at each call, and keeps the reducer's state for the next, as a training run does."""
+
+    def __init__(self, comm: Communicator, reducer: Reducer, x: Array):
+        self.comm = comm
+        self.reducer = reducer
+        self.x = x
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget the residuals."""
+        self.state = self.reducer.init(self.x)
+
+    def __call__(self) -> Array:
+        """Return the mean. Collective."""
+        mean, _, self.state = self.reducer.reduce(self.x, self.comm, self.state)
+        return mean
+
+    def withheld(self) -> Array | float:
+        """Return the part of this rank's gradients that the means have not delivered yet."""
+        return total_residual(self.state, self.comm) if isinstance(self.state, ErrorFeedbackState) else 0.0
+
+
+def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest:
+    """Return the codecs' calls and MPI's. The check writes each codec's error into `errors`."""
+    comm = setting.comm
+    mpi = setting.mpi
+    gradient = to_library(random_gradient(comm.rank, n), mpi.xp)
+    x = comm.adopt(gradient)  # where a training run keeps its gradient
+    means = {name: RepeatedMean(comm, reducer_of(name, comm.size, n), x) for name in setting.options.compress}
+    rivals = collectives.mpi_entries(mpi, KINDS["allreduce"], gradient.copy())
+
+    sides = {name: finishing(mean, x) for name, mean in means.items()}
+    sides |= {name: entry.call for name, entry in rivals.items()}
+    prepare = dict.fromkeys(means, collectives.rewriting(x, gradient))
+    prepare |= {name: collectives.rewriting(entry.x, gradient) for name, entry in rivals.items()}
+
+    def check() -> dict[str, int]:
+        known = KnownValues(KINDS["allreduce"], n, F32, comm.rank, comm.size)
+        wrong = {name: int(mpi.total(entry.count_wrong(known))) for name, entry in rivals.items()}
+        exact = _mean_by_mpi(mpi, gradient)
+        for name, repeated in means.items():
+            repeated.restart()
+            prepare[name]()
+            mean = to_host(repeated())
+            # A codec may round as it likes, but must keep what it leaves out for the next step.
+            delivered = _mean_by_mpi(mpi, gradient - repeated.withheld())
+            is_right = np.abs(mean - delivered) <= TOLERANCE
+            wrong[name] = int(mpi.total(n - np.count_nonzero(is_right)))
+            errors[name] = mpi.total(float(np.linalg.norm(mean - exact) / np.linalg.norm(exact))) / comm.size
+        return wrong
+
+    return Contest(sides, prepare, check)
+
+
+def _mean_by_mpi(mpi: SiteMpi, x: Array) -> Array:
+    """Return the mean of `x` over the ranks, in host memory."""
+    total = np.array(to_host(x))
+    mpi.world.Allreduce(mpi.MPI.IN_PLACE, total)
+    total /= mpi.world.size
+    return total

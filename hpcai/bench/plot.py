@@ -1,0 +1,103 @@
+"""The benchmark's plot: a panel for each collective, for compression and for the step."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from hpcai.bench import sizes
+from hpcai.bench.kinds import KINDS
+from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, SideTime, StepDuel
+from hpcai.bench.verdict import BenchVerdict
+
+COLORS = {"hpcai": "tab:blue", "MPI": "tab:orange"}
+MAX_COLUMNS = 4
+PANEL_INCHES = (3.8, 3.2)
+TITLE_CHARACTERS = 42
+"""Of a line of the title, for each column of panels."""
+
+
+def draw(results: BenchResults, verdict: BenchVerdict, path: Path) -> None:
+    """Write the plot, in the format that the path's suffix names."""
+    from matplotlib.figure import Figure
+
+    panels = _panels(results)
+    columns = max(1, min(MAX_COLUMNS, len(panels)))
+    rows = max(1, math.ceil(len(panels) / columns))
+    width, height = PANEL_INCHES
+    figure = Figure(figsize=(width * columns, height * rows + 0.6), layout="constrained")
+    for number, panel in enumerate(panels, start=1):
+        panel(figure.add_subplot(rows, columns, number))
+    title = f"Verdict: {verdict.headline}"
+    if results.warnings:
+        title += " The run had warnings."
+    figure.suptitle(textwrap.fill(title, TITLE_CHARACTERS * columns), parse_math=False)
+    figure.savefig(path, dpi=130)
+
+
+def _panels(results: BenchResults) -> list[Callable[[Any], None]]:
+    panels: list[Callable[[Any], None]] = []
+    for kind in KINDS.values():
+        if rows := results.rows_of(kind):
+            panels.append(partial(_collective, kind.title.capitalize(), rows))
+    if results.compression:
+        panels.append(partial(_compression, results.compression))
+    if results.step is not None:
+        panels.append(partial(_step, results.step))
+    if results.collectives:
+        panels.append(partial(_speedups, results))
+    return panels
+
+
+def _collective(title: str, rows: Sequence[CollectiveDuel], axes: Any) -> None:
+    nbytes = [row.nbytes for row in rows]
+    axes.plot(nbytes, [row.busbw(row.hpcai) for row in rows], "o-", color=COLORS["hpcai"], markersize=4, label="hpcai")
+    axes.plot(nbytes, [row.busbw(row.mpi) for row in rows], "s--", color=COLORS["MPI"], markersize=4, label="MPI")
+    axes.set(title=title, ylabel="bus bandwidth (GB/s)", yscale="log")
+    _by_size(axes)
+
+
+def _speedups(results: BenchResults, axes: Any) -> None:
+    styles = zip(KINDS.values(), "osD^v", ("black", "tab:green", "tab:purple", "tab:brown", "tab:cyan"), strict=True)
+    for kind, marker, color in styles:
+        if rows := results.rows_of(kind):
+            speedups = [row.speedup for row in rows]
+            axes.plot([row.nbytes for row in rows], speedups, marker=marker, color=color, markersize=3, label=kind.title)
+    axes.axhline(1, color="0.4", linewidth=1)
+    axes.set(title="Speedup: above 1, hpcai is faster", ylabel="MPI's time / hpcai's time")
+    axes.set_yscale("log", base=2)
+    axes.yaxis.set_major_formatter("{x:g}")
+    _by_size(axes)
+
+
+def _by_size(axes: Any) -> None:
+    axes.set_xscale("log", base=2)
+    axes.xaxis.get_major_locator().set_params(numticks=6)
+    axes.xaxis.set_major_formatter(lambda nbytes, position: sizes.label(nbytes))
+    axes.set_xlabel("size")
+    axes.grid(alpha=0.3)
+    axes.legend(fontsize="small")
+
+
+def _compression(rows: Sequence[CodecDuel], axes: Any) -> None:
+    _bars(axes, rows[0].mpi, {row.compress: row.hpcai for row in rows})
+    axes.set_title(f"Compression of {sizes.label(rows[0].nbytes)}")
+
+
+def _step(duel: StepDuel, axes: Any) -> None:
+    _bars(axes, duel.mpi, {"hpcai": duel.hpcai})
+    axes.set_title(f"Step of {duel.model}")
+
+
+def _bars(axes: Any, mpi: SideTime, of_hpcai: dict[str, SideTime]) -> None:
+    sides = {"MPI": mpi, **of_hpcai}
+    colors = [COLORS["MPI"]] + [COLORS["hpcai"]] * len(of_hpcai)
+    bars = axes.barh(list(sides), [1e3 * side.time_s for side in sides.values()], color=colors, height=0.6)
+    axes.bar_label(bars, fmt="{:,.1f}", padding=3)
+    axes.invert_yaxis()
+    axes.margins(x=0.2)
+    axes.set_xlabel("time (ms); shorter is better")

@@ -1,0 +1,171 @@
+"""A run of the benchmark: its parts in turn, each with a share of the remaining time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai import ops
+from hpcai.bench import collectives, compression, link, plot, step, text, verdict
+from hpcai.bench.kinds import KINDS, CollectiveKind
+from hpcai.bench.machine import HostSurvey
+from hpcai.bench.options import BenchOptions
+from hpcai.bench.results import BenchResults, CollectiveDuel
+from hpcai.bench.setting import BenchSetting
+from hpcai.bench.site_mpi import SiteMpi
+from hpcai.bench.sweep import LeftOut
+from hpcai.bench.timing import Budget
+from hpcai.comm import votes
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.protocols import is_encrypted
+from hpcai.core import strict_json
+from hpcai.core.files import replacing
+from hpcai.core.output import unfailing
+from hpcai.core.text import counted
+from hpcai.errors import HpcaiError, UsageError
+from hpcai.ops.gpu import device
+
+WEIGHTS = {"link": 0.5, "allreduce": 2.0, "compression": 2.0, "step": 2.0}
+"""Shares of the time. Each other collective has 1."""
+
+
+class Stage(NamedTuple):
+    """A part of the run, or one collective. `measure` records and prints its results."""
+
+    name: str
+    measure: Callable[[Budget], LeftOut | None]
+
+
+def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
+    """Measure, print on rank 0, and write the files. Collective.
+
+    Raises: UsageError before anything is measured, HpcaiError after wrong values; on all ranks.
+    """
+    if is_encrypted(comm.transport):
+        raise UsageError("expected a job without encryption, since MPI's own calls have none; unset HPCAI_ENCRYPT")
+    mpi = SiteMpi(comm, _array_library(comm, options))
+    survey = HostSurvey(comm, mpi)
+    results = BenchResults(survey.describe(), options)
+    run = BenchRun(BenchSetting(comm, mpi, options, survey.rank_bytes()), results)
+    run.show(text.header(results))
+    run.measure(Budget(comm, options.seconds))
+
+    if not results.machine.kernels:
+        remedy = votes.first(comm, "" if ops.is_native() else ops.remedy())
+        results.warnings.append(f"hpcai ran without its native kernels, which is much slower: {remedy}.")
+    results.warnings += [*survey.noise(), *verdict.unsteadiness(results)]
+    judged = verdict.judge(results)
+    run.show(text.ending(results, judged))
+    comm.on_root(partial(_write_files, results, judged))
+    if wrong := sum(results.wrong().values()):
+        raise HpcaiError(f"expected no wrong value, got {counted(wrong, 'wrong value')}; the verdict says where")
+    return results
+
+
+class BenchRun:
+    """Measures the chosen parts into `results`, and prints each row as soon as it is known."""
+
+    def __init__(self, setting: BenchSetting, results: BenchResults):
+        self.setting = setting
+        self.results = results
+
+    def measure(self, budget: Budget) -> None:
+        """Run all stages. Time that a stage does not use goes to the later ones. Collective."""
+        stages = self._stages()
+        weights = [WEIGHTS.get(stage.name, 1.0) for stage in stages]
+        for index, stage in enumerate(stages):
+            left_out = stage.measure(budget.share(weights[index] / sum(weights[index:])))
+            if left_out is not None:
+                self.results.left_out[stage.name] = left_out
+                self.show(text.left_out(left_out))
+        self.results.seconds = budget.used_s()
+
+    def show(self, lines: str) -> None:
+        """Print on rank 0."""
+        if self.setting.comm.rank == 0:
+            with unfailing("stdout"):
+                print(lines, flush=True)
+
+    def _stages(self) -> list[Stage]:
+        comm = self.setting.comm
+        options = self.setting.options
+        stages = []
+        if "link" in options.parts and len(comm.layout.nodes) > 1:
+            stages.append(Stage("link", self._link))
+        if "collectives" in options.parts and comm.size > 1:
+            stages += [Stage(name, partial(self._collective, KINDS[name])) for name in options.collectives]
+        if "compression" in options.parts and comm.size > 1:
+            stages.append(Stage("compression", self._compression))
+        if "step" in options.parts:
+            stages.append(Stage("step", self._step))
+        return stages
+
+    def _link(self, budget: Budget) -> LeftOut | None:
+        self.results.link, left_out = link.measure(self.setting, budget)
+        self.show(text.link(self.results.link))
+        return left_out
+
+    def _collective(self, kind: CollectiveKind, budget: Budget) -> LeftOut | None:
+        self.show(text.collective_head(kind))
+        left_out = collectives.measure(self.setting, kind, budget, self._add_row)
+        if left_out is None and not self.results.rows_of(kind):
+            self.show(text.no_sizes(kind))
+        return left_out
+
+    def _add_row(self, row: CollectiveDuel) -> None:
+        self.results.collectives.append(row)
+        self.show(text.collective_row(row))
+
+    def _compression(self, budget: Budget) -> LeftOut | None:
+        self.results.compression, left_out = compression.measure(self.setting, budget)
+        self.show(text.compression(self.results.compression))
+        return left_out
+
+    def _step(self, budget: Budget) -> LeftOut | None:
+        self.results.step, left_out = step.measure(self.setting, budget)
+        self.show(text.step(self.results.step, self.setting.comm.size))
+        return left_out
+
+
+def _array_library(comm: Communicator, options: BenchOptions) -> Any:
+    """Return numpy, or cupy with this rank's GPU as its device. Raises: UsageError, on all ranks."""
+    if options.device == "cpu":
+        return np
+    local_rank = comm.split_by_node().rank
+    xp = None
+    problem = ""
+    try:
+        xp = device.gpu(local_rank)
+        if "compression" in options.parts and "bf16" in options.compress:
+            problem = device.bf16_problem()
+    except UsageError as error:
+        problem = str(error)
+    if first := votes.first(comm, problem and f"--device cuda on rank {comm.rank}: {problem}"):
+        raise UsageError(first)
+    return xp
+
+
+def _write_files(results: BenchResults, judged: verdict.BenchVerdict) -> None:
+    options = results.options
+    if options.json is not None:
+        content = strict_json.dumps(results.as_json(judged._asdict()), indent=1)
+        _write(options.json, lambda path: path.write_text(f"{content}\n", encoding="utf-8"))
+    if options.plot is not None:
+        _write(options.plot, partial(plot.draw, results, judged))
+
+
+def _write(path: Path, write: Callable[[Path], object]) -> None:
+    """Write a file whole or not at all."""
+    if path.is_char_device():  # /dev/null must not be replaced
+        return
+    target = path.resolve()
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with replacing(target) as temporary:
+            write(temporary)
+    except OSError as error:
+        raise HpcaiError(f"{path} could not be written: {error.strerror}") from None

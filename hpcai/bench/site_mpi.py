@@ -1,0 +1,103 @@
+"""The rival: the site's MPI, called through mpi4py as directly as it can be."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from hpcai.bench.kinds import CollectiveKind
+from hpcai.bench.timing import Work
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.gpu import mpi_aware
+from hpcai.comm.gpu.pinned import Pinned
+from hpcai.comm.transport.mpi import library
+from hpcai.core.xp import Array, namespace
+from hpcai.ops.gpu import device
+
+DATATYPES = {"float32": "FLOAT", "float64": "DOUBLE"}
+
+
+class SiteMpi:
+    """Prepares calls of MPI's collectives.
+
+    world: mpi4py's communicator.
+    stages: whether GPU arrays go through pinned host memory, since MPI is not known to take them.
+    """
+
+    def __init__(self, comm: Communicator, xp: Any = np):
+        """Collective. xp: the library of the arrays."""
+        self.MPI = library.load()
+        self.world = comm.mpi
+        self.xp = xp
+        self.stages = xp is not np and not mpi_aware.takes_gpus(comm.transport)
+        self._host: dict[str, tuple[Array, Pinned]] = {}
+
+    def total(self, value: float) -> float:
+        """Return the sum over the ranks. MPI adds, so that a faulty hpcai cannot hide its faults."""
+        values = np.array([value], np.float64)
+        self.world.Allreduce(self.MPI.IN_PLACE, values)
+        return float(values[0])
+
+    def prepare(self, kind: CollectiveKind, x: Array, out: Array | None = None) -> tuple[Work, Array]:
+        """Return a call of the collective on `x`, and the array that holds its result afterwards.
+
+        out: the array for the result; None for in place. The caller keeps both arrays alive.
+        """
+        place = (x.size, self.world.rank, self.world.size)
+        written = kind.writes(*place)
+        if out is not None or kind.name == "reduce_scatter":  # MPI puts a rank's chunk first
+            written = slice(0, written.stop - written.start)
+        result = (x if out is None else out)[written]
+        if not self.stages:
+            return self._call(kind, x, out), result
+
+        host_x = self._pinned("input", x)
+        host_out = None if out is None else self._pinned("result", out)
+        host_result = (host_x if host_out is None else host_out)[written]
+        call = self._call(kind, host_x, host_out)
+        read = kind.reads(*place)
+        source: Any = x[read]
+        download = partial(source.get, out=host_x[read])
+        upload = partial(result.set, host_result)  # type: ignore[attr-defined]
+
+        def staged() -> None:
+            download()
+            call()
+            upload()
+
+        return staged, result
+
+    def buffer(self, x: Array) -> list[Any]:
+        """Return `x` in the form that mpi4py reads fastest."""
+        memory = self.MPI.buffer.fromaddress(device.address(x), x.nbytes)
+        return [memory, getattr(self.MPI, DATATYPES[x.dtype.name])]
+
+    def _call(self, kind: CollectiveKind, x: Array, out: Array | None) -> Work:
+        method = getattr(self.world, kind.mpi_name)
+        if kind.name == "broadcast":
+            return partial(method, self.buffer(x))
+        if out is None:
+            return partial(method, self.MPI.IN_PLACE, self.buffer(x))
+        return partial(method, self.buffer(x), self.buffer(out))
+
+    def _pinned(self, role: str, like: Array) -> Array:
+        """Return pinned host memory for an array. It is reused, since pinning is slow."""
+        if role not in self._host or self._host[role][0].nbytes < like.nbytes:
+            memory = np.empty(like.nbytes, np.uint8)
+            self._host[role] = (memory, Pinned(self.xp.cuda.runtime, memory))
+        return self._host[role][0][: like.nbytes].view(like.dtype)
+
+
+def finishing(call: Callable[[], object], x: Array) -> Work:
+    """Return a call that also waits for the GPU of `x`; for a numpy array, `call` itself."""
+    if namespace(x) is np:
+        return call
+
+    def finished() -> None:
+        call()
+        device.synchronize(x)
+
+    return finished

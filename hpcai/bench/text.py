@@ -1,0 +1,175 @@
+"""The benchmark's output as text, within 100 columns."""
+
+from __future__ import annotations
+
+import textwrap
+
+from hpcai.bench import sizes
+from hpcai.bench.kinds import CollectiveKind
+from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, Duel, NodeLink, SideTime, StepDuel
+from hpcai.bench.sweep import LeftOut
+from hpcai.bench.verdict import BenchVerdict, outcome_of
+from hpcai.core.text import counted, printable
+
+WIDTH = 100
+
+COLLECTIVE_SIZE = "{:>9} {:>10} {:>4}"
+COLLECTIVE_SIDE = "{:>10} {:>6} {:>6} {:>6}"
+CODEC_LINE = "  {:<18} {:>10} {:>10} {:>14} {:>9} {:>7}  {}"
+STEP_LINE = "  {:<30} {:>10} {:>12} {:>7}  {}"
+
+
+def header(results: BenchResults) -> str:
+    """Return the description of the machine and of the method."""
+    machine = results.machine
+    options = results.options
+    layout = machine.layout
+    facts = {"ranks": f"{layout.ranks:,}, on {layout.text}", "host": f"{machine.processor}, {counted(machine.cores, 'core')}"}
+    if layout.hosts < layout.nodes:
+        facts["ranks"] += f"; the nodes are simulated on {counted(layout.hosts, 'host')}"
+    if machine.gpu:
+        facts["GPU"] = machine.gpu
+    facts["MPI"] = f"called through mpi4py, with MPI_THREAD_{machine.mpi.thread_level}"
+    if machine.mpi.staged_through_host:
+        facts["MPI"] += (
+            ". It is not known to be CUDA-aware, so its arrays are staged through pinned host memory, and its "
+            "times include the copies. python -m hpcai.doctor tries whether it is."
+        )
+    elif machine.gpu:
+        facts["MPI"] += "; CUDA-aware: it gets the GPU's addresses"
+    settings = [f"{name}={value}" for name, value in machine.settings.items()]
+    if options.symmetric:
+        settings.append("--symmetric")
+    if settings:
+        facts["settings"] = " ".join(settings)
+    facts["method"] = (
+        f"the rivals take turns; a time is the median of up to {counted(options.rounds, 'sample')} of the slowest "
+        f"rank; speedup is MPI's time over hpcai's, and < marks a loss; the budget is {options.seconds:g} s"
+    )
+    lines = [_wrapped(fact, f"  {name:<10}") for name, fact in facts.items()]
+    return "\n".join([f"hpcai {machine.hpcai} against {machine.mpi.library}", *lines])
+
+
+def link(measured: NodeLink | None) -> str:
+    """Return the line on the link between nodes."""
+    if measured is None:
+        return "\nLink between nodes: not measured"
+    rate = f"{measured.bytes_per_s / 1e9:.3g} GB/s ({8 * measured.bytes_per_s / 1e9:,.1f} Gbit/s)"
+    return f"\nLink between nodes, by MPI: latency {_number(1e6 * measured.latency_s)} us, {rate} from a node"
+
+
+def collective_head(kind: CollectiveKind) -> str:
+    """Return the head of a collective's table."""
+    size_width = len(COLLECTIVE_SIZE.format("", "", ""))
+    side_width = len(COLLECTIVE_SIDE.format("", "", "", ""))
+    rules = [f" {name} ".center(side_width - 2, "-").rjust(side_width) for name in ("hpcai", f"MPI_{kind.mpi_name}")]
+    titles = COLLECTIVE_SIDE.format("time", "algbw", "busbw", "#wrong")
+    units = COLLECTIVE_SIDE.format("(us)", "(GB/s)", "(GB/s)", "")
+    lines = [
+        "",
+        f"{kind.title.capitalize():<{size_width}}{rules[0]}{rules[1]}",
+        f"{COLLECTIVE_SIZE.format('size', 'count', 'type')}{titles}{titles}  speedup",
+        f"{'':<{size_width}}{units}{units}".rstrip(),
+    ]
+    return "\n".join(lines)
+
+
+def collective_row(row: CollectiveDuel) -> str:
+    """Return a row of a collective's table."""
+    line = COLLECTIVE_SIZE.format(sizes.label(row.nbytes), row.count, row.type)
+    for side in (row.hpcai, row.mpi):
+        line += COLLECTIVE_SIDE.format(
+            _number(1e6 * side.time_s), _bandwidth(row.algbw(side)), _bandwidth(row.busbw(side)), _wrong(side)
+        )
+    return f"{line}  {_speedup(row)}"
+
+
+def no_sizes(kind: CollectiveKind) -> str:
+    """Return the note for a collective whose shortest array is longer than all sizes."""
+    return f"  No size has an element{' for each rank' if kind.is_chunked else ''}; give a larger --end."
+
+
+def compression(rows: list[CodecDuel]) -> str:
+    """Return the table of codecs."""
+    if not rows:
+        return "\nCompression"
+    first = rows[0]
+    lines = [
+        "",
+        f"Compression: the mean of a gradient of {sizes.label(first.nbytes)} (f32, normally distributed, symmetric array)",
+        CODEC_LINE.format("--compress", "time", "effective", "between nodes", "error", "#wrong", "speedup"),
+        CODEC_LINE.format("", "(ms)", "(GB/s)", "(from a node)", "", "", ""),
+        CODEC_LINE.format(
+            "(MPI_Allreduce)", _milliseconds(first.mpi), _bandwidth(first.algbw(first.mpi)), "", "", _wrong(first.mpi), ""
+        ),
+    ]
+    for row in rows:
+        figures = (_milliseconds(row.hpcai), _bandwidth(row.algbw(row.hpcai)), sizes.label(row.node_bytes))
+        lines.append(CODEC_LINE.format(row.compress[:18], *figures, f"{row.error:.2%}", _wrong(row.hpcai), _speedup(row)))
+    return "\n".join(line.rstrip() for line in lines)
+
+
+def step(duel: StepDuel | None, ranks: int) -> str:
+    """Return the table of the training step."""
+    if duel is None:
+        return "\nTraining step"
+
+    def figures(side: SideTime) -> tuple[str, str]:
+        return _milliseconds(side), f"{ranks * duel.batch / side.time_s:,.0f}"
+
+    lines = [
+        "",
+        f"Training step: {duel.model}, gradient of {sizes.label(duel.nbytes)}, {counted(duel.batch, 'sample')} per rank",
+        STEP_LINE.format("", "time (ms)", "samples/s", "#wrong", "speedup"),
+        STEP_LINE.format("hand-written, MPI_Allreduce", *figures(duel.mpi), "", ""),
+        STEP_LINE.format("hpcai.train", *figures(duel.hpcai), _wrong(duel.hpcai), _speedup(duel)),
+    ]
+    return "\n".join(line.rstrip() for line in lines)
+
+
+def left_out(omitted: LeftOut) -> str:
+    """Return the note below a table that ends early."""
+    return f"  Sizes from {sizes.label(omitted.nbytes)} on were left out for lack of {omitted.reason}."
+
+
+def ending(results: BenchResults, verdict: BenchVerdict) -> str:
+    """Return the warnings and the verdict."""
+    lines = ["", f"Measured in {results.seconds:.0f} s."]
+    lines += [_wrapped(warning, "Warning: ") for warning in results.warnings]
+    lines += ["", _wrapped(verdict.headline, "Verdict: ")]
+    lines += [_wrapped(detail, "  - ") for detail in verdict.details]
+    return "\n".join(lines)
+
+
+def _wrapped(text: str, prefix: str) -> str:
+    return textwrap.fill(
+        printable(text), WIDTH, initial_indent=prefix, subsequent_indent=" " * len(prefix), break_on_hyphens=False
+    )
+
+
+def _number(value: float) -> str:
+    """Return a number with two decimals at most, and no exponent.
+
+    >>> _number(0.314), _number(31.41), _number(31415.9)
+    ('0.31', '31.4', '31,416')
+    """
+    if value < 10:
+        return f"{value:.2f}"
+    return f"{value:.1f}" if value < 100 else f"{value:,.0f}"
+
+
+def _milliseconds(side: SideTime) -> str:
+    return _number(1e3 * side.time_s)
+
+
+def _bandwidth(gb_per_s: float) -> str:
+    return f"{gb_per_s:.3f}" if gb_per_s < 1 else _number(gb_per_s)
+
+
+def _wrong(side: SideTime) -> str:
+    return str(side.wrong) if side.wrong < 1_000_000 else f"{side.wrong:.0e}"
+
+
+def _speedup(duel: Duel) -> str:
+    mark = " <" if outcome_of(duel.speedup) == "slower" else ""
+    return f"{_number(duel.speedup):>6}x{mark}"

@@ -1,0 +1,107 @@
+"""Timing of rivals that take turns on all ranks, and a time budget on which the ranks agree."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import time
+from collections.abc import Callable, Iterator, Mapping
+
+import numpy as np
+
+from hpcai.comm.communicator import Communicator
+
+Work = Callable[[], object]
+Clock = Callable[[], float]
+
+REST_S = 0.01
+"""After this time another library's threads have stopped spinning."""
+
+
+class Budget:
+    """So many seconds from now. Every method is collective, and returns the same on all ranks."""
+
+    def __init__(self, comm: Communicator, seconds: float, clock: Clock = time.perf_counter):
+        self.comm = comm
+        self.seconds = seconds
+        self.clock = clock
+        self._start = clock()
+
+    def used_s(self) -> float:
+        """Return the seconds since the start, by the rank that counts the most."""
+        return float(self.comm.allreduce(np.array([self.clock() - self._start]), "max")[0])
+
+    def left_s(self) -> float:
+        """Return the remaining seconds; negative after the end."""
+        return self.seconds - self.used_s()
+
+    def share(self, fraction: float) -> Budget:
+        """Return a budget with this fraction of the remaining time. What it does not use stays here."""
+        return Budget(self.comm, fraction * self.left_s(), self.clock)
+
+
+def rounds_of(
+    comm: Communicator,
+    sides: Mapping[str, Work],
+    inner: int,
+    uncounted: int = 0,
+    prepare: Mapping[str, Work] | None = None,
+    rest_s: float = 0.0,
+    clock: Clock = time.perf_counter,
+) -> Iterator[dict[str, float]]:
+    """Give each side a turn, again and again. Collective.
+
+    The order is shuffled, since a side may leave the cores warm or its threads awake for the next.
+
+    Args:   sides: the call of each side.
+            inner: the timed calls of a turn.
+            uncounted: the untimed calls before them.
+            prepare: a side's untimed work before each call.
+            rest_s: the pause before a turn.
+    Yields: for each round, each side's seconds per call on the slowest rank.
+    """
+    order = list(sides)
+    rng = random.Random(0)
+    while True:
+        rng.shuffle(order)
+        seconds = {}
+        for name in order:
+            if rest_s:
+                time.sleep(rest_s)
+            before = (prepare or {}).get(name)
+            if uncounted:
+                _turn_s(comm, sides[name], uncounted, before, clock)
+            seconds[name] = _turn_s(comm, sides[name], inner, before, clock) / inner
+        slowest = comm.allreduce(np.array([seconds[name] for name in sides]), "max")
+        yield dict(zip(sides, slowest.tolist(), strict=True))
+
+
+def interleaved(
+    comm: Communicator,
+    sides: Mapping[str, Work],
+    rounds: int,
+    inner: int,
+    uncounted: int = 1,
+    prepare: Mapping[str, Work] | None = None,
+) -> dict[str, list[float]]:
+    """Return each side's seconds per call in so many `rounds_of`, with a rest before each turn."""
+    timed = list(itertools.islice(rounds_of(comm, sides, inner, uncounted, prepare, REST_S), rounds))
+    return {name: [seconds[name] for seconds in timed] for name in sides}
+
+
+def _turn_s(comm: Communicator, call: Work, count: int, prepare: Work | None, clock: Clock) -> float:
+    """Return the seconds of `count` calls on this rank, without the time of `prepare`."""
+    if prepare is None:
+        comm.barrier()
+        begin = clock()
+        for _ in range(count):
+            call()
+        return clock() - begin
+    spent = 0.0
+    for _ in range(count):
+        prepare()
+        comm.barrier()
+        begin = clock()
+        call()
+        spent += clock() - begin
+    return spent

@@ -1,0 +1,192 @@
+"""The verdict: whether hpcai beats MPI here, and where it does not."""
+
+from __future__ import annotations
+
+import itertools
+import statistics
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from hpcai.bench import sizes
+from hpcai.bench.kinds import KINDS
+from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel
+from hpcai.bench.sweep import MIN_ROUNDS
+from hpcai.core.text import counted
+from hpcai.reduce.codec_table import WITHOUT_RESIDUAL
+
+TIE = 1.1
+"""A side counts as faster from this ratio on."""
+
+MAX_SPREAD = 0.25
+"""A time is unsteady if its samples' interquartile range exceeds this fraction of it."""
+
+MAX_UNSTEADY = 0.2
+"""A run is noisy if more than this fraction of its comparisons have an unsteady time."""
+
+HEADLINES = {
+    "faster": "hpcai is faster than {mpi} on {layout}",
+    "slower": "hpcai is slower than {mpi} on {layout}",
+    "tie": "hpcai is about as fast as {mpi} on {layout}",
+    "mixed": "neither hpcai nor {mpi} is faster throughout on {layout}",
+}
+
+
+class BenchVerdict(NamedTuple):
+    """outcome: a key of HEADLINES, "wrong" or "none". details: one sentence each."""
+
+    outcome: str
+    headline: str
+    details: list[str]
+
+
+def outcome_of(speedup: float) -> str:
+    """Return whether hpcai is "faster" or "slower", or "tie"."""
+    printed = round(speedup, 2)
+    if printed >= TIE:
+        return "faster"
+    return "slower" if printed <= 1 / TIE else "tie"
+
+
+def judge(results: BenchResults) -> BenchVerdict:
+    """Return the verdict on a run."""
+    if any(results.wrong().values()):
+        return BenchVerdict("wrong", "values are WRONG, so the times mean nothing.", list(_wrong_values(results)))
+    layout = results.machine.layout
+    if layout.ranks == 1:
+        advice = "Start it as you start a training run, such as: mpirun -n 4 python -m hpcai.bench"
+        return BenchVerdict("none", "one rank sends nothing, so there is nothing to compare.", [advice])
+    speedups = _deciding_speedups(results)
+    if not speedups:
+        return BenchVerdict("none", "nothing was compared.", list(_omissions(results)))
+
+    outcome = _overall({outcome_of(speedup) for speedup in speedups})
+    headline = HEADLINES[outcome].format(mpi=results.machine.mpi.library, layout=layout.text)
+    outcomes = {outcome_of(row.speedup) for row in results.collectives}
+    if outcome in ("faster", "slower") and outcomes - {outcome, "tie"}:
+        headline += ", but not everywhere"
+    details = [*_collectives(results), *_compression(results.compression), *_step(results), *_omissions(results)]
+    if results.warnings:
+        details.append("Do not rely on these figures before you have dealt with the warnings above.")
+    return BenchVerdict(outcome, f"{headline}.", details)
+
+
+def unsteadiness(results: BenchResults) -> Iterator[str]:
+    """Yield the warnings that follow from the samples."""
+    duels = results.duels()
+    unsteady = sum(max(duel.hpcai.spread, duel.mpi.spread) > MAX_SPREAD for duel in duels)
+    if unsteady > MAX_UNSTEADY * len(duels):
+        yield (
+            f"The machine was noisy: in {unsteady} of {counted(len(duels), 'comparison')} the middle half of "
+            f"the samples spans more than {MAX_SPREAD:.0%} of the time."
+        )
+    if scarce := sum(len(duel.hpcai.samples_s) < MIN_ROUNDS for duel in duels):
+        yield (
+            f"Fewer than {MIN_ROUNDS} samples were taken in {scarce} of {counted(len(duels), 'comparison')}; "
+            "give more --seconds or --rounds."
+        )
+
+
+def _deciding_speedups(results: BenchResults) -> list[float]:
+    """Return the speedups of the collectives as a whole and of the step; without those, the best codec's."""
+    speedups = [_mean_speedup(results.collectives)] if results.collectives else []
+    if results.step is not None:
+        speedups.append(results.step.speedup)
+    if not speedups and results.compression:
+        speedups.append(max(row.speedup for row in results.compression))
+    return speedups
+
+
+def _overall(outcomes: set[str]) -> str:
+    decided = outcomes - {"tie"}
+    if len(decided) > 1:
+        return "mixed"
+    return decided.pop() if decided else "tie"
+
+
+def _mean_speedup(rows: Sequence[CollectiveDuel]) -> float:
+    return statistics.geometric_mean(row.speedup for row in rows)
+
+
+def _who_wins(speedup: float) -> str:
+    outcome = outcome_of(speedup)
+    if outcome == "tie":
+        return "both are about as fast"
+    return f"hpcai is {speedup:.1f}x as fast" if outcome == "faster" else f"MPI is {1 / speedup:.1f}x as fast"
+
+
+def _collectives(results: BenchResults) -> Iterator[str]:
+    rows = results.collectives
+    if not rows:
+        return
+    tally = Counter(outcome_of(row.speedup) for row in rows)
+    yield (
+        f"Collectives: {_who_wins(_mean_speedup(rows))} in the geometric mean. "
+        f"hpcai wins {tally['faster']}, ties {tally['tie']} and loses {tally['slower']}."
+    )
+    for kind in KINDS.values():
+        of_kind = results.rows_of(kind)
+        if spans := _lost_spans(of_kind):
+            worst = 1 / min(row.speedup for row in of_kind)
+            yield f"hpcai loses the {kind.title} at {', '.join(spans)}: MPI is up to {worst:.1f}x as fast."
+
+
+def _lost_spans(rows: Sequence[CollectiveDuel]) -> list[str]:
+    """Return the ranges of sizes at which hpcai is slower."""
+    spans = []
+    for is_lost, run in itertools.groupby(rows, lambda row: outcome_of(row.speedup) == "slower"):
+        labels = [sizes.label(row.nbytes) for row in run]
+        if is_lost:
+            spans.append(labels[0] if len(labels) == 1 else f"{labels[0]} to {labels[-1]}")
+    return spans
+
+
+def _compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
+    if not rows:
+        return
+    size = sizes.label(rows[0].nbytes)
+    codecs = [row for row in rows if row.compress not in WITHOUT_RESIDUAL]
+    best = max(codecs or rows, key=lambda row: row.speedup)
+    if not codecs:
+        yield f"Mean of a gradient of {size} with --compress {best.compress}: {_who_wins(best.speedup)}."
+        return
+    uncompressed = max([1.0, *(row.speedup for row in rows if row.compress == "none")])
+    if outcome_of(best.speedup / uncompressed) == "faster":
+        yield (
+            f"Compression pays at {size}: {best.compress} is {best.speedup:.1f}x as fast as MPI's all-reduce, "
+            f"with an error of {best.error:.1%}."
+        )
+    else:
+        yield f"Compression does not pay at {size}: no codec beats the faster uncompressed all-reduce."
+
+
+def _step(results: BenchResults) -> Iterator[str]:
+    if (step := results.step) is not None:
+        times = f"hpcai {1e3 * step.hpcai.time_s:,.1f} ms, MPI {1e3 * step.mpi.time_s:,.1f} ms"
+        yield f"Training step: {_who_wins(step.speedup)} ({times})."
+
+
+def _omissions(results: BenchResults) -> Iterator[str]:
+    for reason, advice in (("time", "give more --seconds"), ("memory", "start fewer ranks on a node")):
+        names = [name for name, left_out in results.left_out.items() if left_out.reason == reason]
+        if names:
+            titles = ", ".join(KINDS[name].title if name in KINDS else name for name in names)
+            yield f"For lack of {reason}, sizes were left out of: {titles}. To measure them, {advice}."
+
+
+def _wrong_values(results: BenchResults) -> Iterator[str]:
+    for side, name in (("hpcai", "hpcai"), ("mpi", results.machine.mpi.library)):
+        places = []
+        for kind in KINDS.values():
+            wrong_sizes = [row.nbytes for row in results.rows_of(kind) if getattr(row, side).wrong]
+            if wrong_sizes:
+                places.append(f"the {kind.title} (first at {sizes.label(wrong_sizes[0])})")
+        if side == "hpcai":
+            places += [f"--compress {row.compress}" for row in results.compression if row.hpcai.wrong]
+        elif any(row.mpi.wrong for row in results.compression):
+            places.append("the gradient's all-reduce")
+        if places:
+            yield f"{name} gave wrong values in {', '.join(places)}."
+    if results.step is not None and results.step.hpcai.wrong:
+        yield "The training steps of hpcai and MPI gave different parameters."
+    yield "Do not train with this setup. python -m hpcai.doctor checks it."
