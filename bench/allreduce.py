@@ -1,4 +1,4 @@
-"""All-reduce against the launching MPI's own and Gloo's, interleaved in the same run, in the shape of nccl-tests.
+"""All-reduce beyond `python -m hpcai.bench`: each of hpcai's paths, all dtypes and operations, Gloo, and the memory's roofline.
 
     mpirun -n 2 python -m bench.allreduce -b 4 -e 256M --against mpi,gloo --plot allreduce.png
     python -m bench.allreduce --against best --ranks 2    # all MPIs that are installed, see bench/rivals.py
@@ -27,6 +27,9 @@ import numpy as np
 import hpcai
 from bench import rivals
 from bench.harness import interleaved, machine, size_of, some_of, start_gloo
+from hpcai.bench.kinds import KINDS
+from hpcai.bench.patterns import KnownValues
+from hpcai.bench.sizes import upward
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import strict_json
@@ -61,8 +64,7 @@ COLUMNS = {
 }
 """Keys of a record, with title and format."""
 
-BLOCK = 1 << 18
-"""Elements that are checked at a time."""
+ALLREDUCE = KINDS["allreduce"]
 
 
 def main() -> None:
@@ -103,10 +105,8 @@ def run(arguments: argparse.Namespace) -> None:
         print(f"# {arguments.dtype} {arguments.op}, {comm.size} ranks, in place. {machine(comm)}")
         print("# " + " ".join(f"{title:>{form.split('.')[0]}}" for title, form in COLUMNS.values()))
     results = []
-    size = arguments.begin
-    while size <= arguments.end:
+    for size in upward(arguments.begin, arguments.end, arguments.factor):
         results += measure(comm, arguments, names, size, torch)
-        size *= arguments.factor
     if comm.rank == 0:
         summary(results)
         if arguments.json:
@@ -160,7 +160,7 @@ def measure(comm: Communicator, arguments: Any, names: list[str], size: int, tor
             "min_us": 1e6 * min(values),
             "p99_us": 1e6 * float(np.percentile(values, 99)),
             "algbw_GBs": size / median / 1e9,
-            "busbw_GBs": size / median / 1e9 * 2 * (comm.size - 1) / comm.size,
+            "busbw_GBs": size / median / 1e9 * ALLREDUCE.bus_factor(comm.size),
             "wrong": wrong[name],
         }
         records.append(record)
@@ -206,22 +206,11 @@ def way(comm: Communicator, name: str) -> Communicator:
 
 
 def check(comm: Communicator, x: Array, call: Callable[[], Any], op: str) -> int:
-    """Reduce distinct values and count the elements that differ from the exact result by more than rounding."""
-
-    def part(rank: int, start: int, stop: int) -> Array:
-        index = np.arange(start, stop, dtype=np.int64)
-        return ((index * (rank + 3) + 17 * rank) % 1021 - 510).astype(x.dtype)
-
-    blocks = [(start, min(start + BLOCK, x.size)) for start in range(0, x.size, BLOCK)]
-    for start, stop in blocks:
-        x[start:stop] = part(comm.rank, start, stop)
+    """Reduce known values, and count the wrong elements on all ranks."""
+    known = KnownValues(ALLREDUCE, x.size, x.dtype, comm.rank, comm.size, op)
+    known.fill(x)
     call()
-    wrong = 0
-    for start, stop in blocks:
-        wide = np.stack([part(rank, start, stop).astype(np.float64) for rank in range(comm.size)])
-        bound = {2: 2**-7, 4: 2**-22, 8: 2**-50}[x.itemsize] * np.abs(wide).sum(0)
-        wrong += int((np.abs(x[start:stop].astype(np.float64) - getattr(wide, op)(0)) > bound).sum())
-    return int(comm.allreduce(np.array([wrong]))[0])
+    return int(comm.allreduce(np.array([known.count_wrong(x)]))[0])
 
 
 def roofline(comm: Communicator, x: Array, op: str) -> Callable[[], Any] | None:

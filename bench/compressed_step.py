@@ -1,4 +1,4 @@
-"""Time to reduce a gradient over a slow link by each --compress, against the MPI library's own f32 Allreduce, taking turns.
+"""Compression beyond `python -m hpcai.bench`: every --compress against its predicted time, torch's hooks and MPI_Allreduce.
 
     bench/two_hosts.sh 1gbit 1 python -m bench.compressed_step --torch    # 64 MiB: matrices of 2048 x 2048
 
@@ -21,12 +21,11 @@ import numpy as np
 import hpcai
 from bench import torch_hooks
 from bench.harness import interleaved, machine, size_of, start_gloo
+from hpcai.bench.compression import MATRIX_SIDE, RepeatedMean, random_gradient, reducer_of
 from hpcai.comm.communicator import Communicator
 from hpcai.reduce import advice
-from hpcai.reduce.named import by_name
 from hpcai.reduce.reducer import Reducer
 
-SIDE = 2048
 CHOICES = "none,bf16,fp16,fp8,int8,int8sum,int4,sign,topk:0.01,randomk:0.01,powersgd:4"
 LIBRARY = "MPI_Allreduce, f32"
 
@@ -41,18 +40,17 @@ def main() -> None:
     arguments = parser.parse_args()
     comm = hpcai.init()
     n = arguments.bytes // 4
-    places = [(start, (SIDE, SIDE)) for start in range(0, n - SIDE * SIDE + 1, SIDE * SIDE)]
-    gradient = np.random.default_rng(comm.rank).normal(size=n).astype(np.float32)
+    gradient = random_gradient(comm.rank, n)
     mean = comm.allreduce(gradient.copy(), "mean")
 
-    reducers = {name: by_name(name, comm.size, places=places) for name in arguments.choices.split(",")}
+    reducers = {name: reducer_of(name, comm.size, n) for name in arguments.choices.split(",")}
     link = advice.measure_link(comm, gradient.nbytes)
     predicted = {name: advice.predict([(n, reducer)], comm, link).seconds for name, reducer in reducers.items()}
     sides: dict[str, Callable[[], Any]] = {LIBRARY: library(comm, gradient.copy())}
-    sides |= {name: stepping(comm, reducer, gradient) for name, reducer in reducers.items()}
+    sides |= {name: RepeatedMean(comm, reducer, comm.adopt(gradient)) for name, reducer in reducers.items()}
     torch = start_gloo(comm) if arguments.torch else None
     if torch is not None:
-        sides |= torch_hooks.calls(torch, gradient, SIDE, 4)
+        sides |= torch_hooks.calls(torch, gradient, MATRIX_SIDE, 4)
         interleaved(comm, sides, 2, 1, uncounted=0)  # PowerSGD's hook begins after two plain steps
     first = interleaved(comm, sides, 1, 1, uncounted=0)
     times = interleaved(comm, sides, arguments.rounds, 1, uncounted=int(first[LIBRARY][0] < 1))
@@ -67,23 +65,13 @@ def library(comm: Communicator, x: Any) -> Callable[[], Any]:
     return lambda: comm.transport.library_allreduce(x, "sum")  # type: ignore[attr-defined]
 
 
-def stepping(comm: Communicator, reducer: Reducer, gradient: Any) -> Callable[[], Any]:
-    """Return a call that reduces the gradient and carries the state on to the next call."""
-    state, x = [reducer.init(gradient)], comm.symmetric_empty(gradient.size)  # where a training has its gradient
-    x[:] = gradient
-
-    def call() -> None:
-        state[0] = reducer.reduce(x, comm, state[0]).state
-
-    return call
-
-
 def error(comm: Communicator, reducer: Reducer, gradient: Any, mean: Any, count: int) -> float:
     """Relative error of the sum of `count` reductions of the same gradient."""
-    state, total = reducer.init(gradient), np.zeros_like(mean)
+    repeated = RepeatedMean(comm, reducer, gradient.copy())
+    total = np.zeros_like(mean)
     for _ in range(count):
-        done = reducer.reduce(gradient.copy(), comm, state)
-        total, state = total + done.mean, done.state
+        repeated.x[:] = gradient
+        total += repeated()
     return float(np.linalg.norm(total / count - mean) / np.linalg.norm(mean))
 
 

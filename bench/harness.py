@@ -1,4 +1,4 @@
-"""Helpers of the benchmarks: interleaved timing over ranks, a description of the machine, byte sizes."""
+"""Helpers of the checkout's benchmarks: cores, Gloo and the machine. Timing and sizes come from hpcai.bench."""
 
 from __future__ import annotations
 
@@ -6,69 +6,22 @@ import argparse
 import contextlib
 import os
 import platform
-import random
-import re
 import socket
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from time import perf_counter, sleep
 from typing import Any
 
 import numpy as np
 
 from bench import PINNED
+from hpcai.bench.machine import processor_name
+from hpcai.bench.sizes import size_of
+from hpcai.bench.timing import interleaved
 from hpcai.comm.communicator import Communicator
 from hpcai.ops import blas
 
-REST_S = 0.01
-
-
-def interleaved(
-    comm: Communicator,
-    sides: dict[str, Callable[[], Any]],
-    rounds: int,
-    inner: int,
-    uncounted: int = 1,
-    prepare: dict[str, Callable[[], Any]] | None = None,
-) -> dict[str, list[float]]:
-    """Time each side `rounds` times in shuffled order. Return seconds per call: the slowest rank's mean of `inner` calls.
-
-    Before its turn a side rests, so that the previous side's threads are asleep, and makes `uncounted` untimed calls.
-    prepare: each side's untimed work before each call.
-    The order is shuffled because the previous side may leave the cores warm or its threads awake.
-    """
-    times: dict[str, list[float]] = {name: [] for name in sides}
-    order, rng = list(sides.items()), random.Random(0)
-    for _ in range(rounds):
-        rng.shuffle(order)
-        for name, call in order:
-            sleep(REST_S)
-            comm.barrier()
-            for _ in range(uncounted):
-                call()
-            comm.barrier()
-            times[name].append(_seconds(comm, call, inner, prepare.get(name) if prepare else None))
-    for values in times.values():
-        values[:] = (comm.allreduce(np.array(values), "max") / inner).tolist()
-    return times
-
-
-def _seconds(comm: Communicator, call: Callable[[], Any], inner: int, prepare: Callable[[], Any] | None) -> float:
-    """Return the seconds of `inner` calls on this rank, without the time of `prepare`."""
-    if prepare is None:
-        begin = perf_counter()
-        for _ in range(inner):
-            call()
-        return perf_counter() - begin
-    spent = 0.0
-    for _ in range(inner):
-        prepare()
-        comm.barrier()
-        begin = perf_counter()
-        call()
-        spent += perf_counter() - begin
-    return spent
+__all__ = ["bind_to_core", "choose_cpus", "interleaved", "machine", "processor", "size_of", "some_of", "start_gloo"]
 
 
 def bind_to_core(comm: Communicator) -> None:
@@ -129,22 +82,15 @@ def start_gloo(comm: Communicator) -> Any:
 
 def processor() -> str:
     """Processor and cores, Python, numpy, and the BLAS kernel that runs."""
-    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     versions = f"Python {platform.python_version()}, numpy {np.__version__}"
     kernel = blas.describe() + (f" (OPENBLAS_CORETYPE={PINNED} was set and is not used)" if PINNED else "")
-    return f"{cpu[1] if cpu else platform.machine()}, {os.cpu_count()} cores; {versions}, {kernel}"
+    return f"{processor_name()}, {os.cpu_count()} cores; {versions}, {kernel}"
 
 
 def machine(comm: Communicator) -> str:
     """Processor, cores and versions, in one line."""
     torch = f", torch {sys.modules['torch'].__version__}" if "torch" in sys.modules else ""
     return f"{processor()}, {comm.transport.describe()}{torch}"
-
-
-def size_of(text: str) -> int:
-    """Return the bytes from 4, 64K, 256M or 1G."""
-    units = {"K": 10, "M": 20, "G": 30}
-    return int(text[:-1]) << units[text[-1].upper()] if text[-1].upper() in units else int(text)
 
 
 def some_of(*known: str) -> Callable[[str], str]:

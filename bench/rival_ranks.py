@@ -15,13 +15,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from bench.jobs import answer_lines
+from hpcai.bench.kinds import KINDS
+from hpcai.bench.patterns import KnownValues
 from hpcai.core.xp import DTYPES
 
 FROM_REWRITTEN = 4 << 10
 """Bytes from which arrays are written anew before each call."""
-
-CHECKED_AT_ONCE = 1 << 18
-"""Elements that are checked at a time."""
 
 MPICH_HANDLES = {"f16": 0x4C000246, "bf16": 0x4C00024C}
 """The numbers of MPIX_C_FLOAT16 and MPIX_BFLOAT16 in mpi.h of MPICH 5, whose binary interface Intel MPI shares."""
@@ -146,39 +145,11 @@ class Rank:
 
 
 def checked(library: Library, collective: str, x: Any, call: Callable[[], Any], result: Any) -> str:
-    """Run the collective once on arrays in which all elements and ranks differ: "ok", or what is wrong."""
-    for start in range(0, x.size, CHECKED_AT_ONCE):
-        stop = min(start + CHECKED_AT_ONCE, x.size)
-        x[start:stop] = values(library.rank, start, stop, x.dtype)
+    """Run the collective once on known values: "ok", or what is wrong."""
+    known = KnownValues(KINDS[collective], x.size, x.dtype, library.rank, library.size)
+    known.fill(x)
     call()
-    for start in range(0, result.size, CHECKED_AT_ONCE):
-        stop = min(start + CHECKED_AT_ONCE, result.size)
-        if not np.array_equal(result[start:stop], expected(library, collective, x, start, stop)):
-            return f"{collective} of {x.nbytes} bytes is wrong on rank {library.rank}"
-    return "ok"
-
-
-def values(rank: int, start: int, stop: int, dtype: np.dtype) -> Any:
-    """Return the elements of a rank's array: integers so small that their sums over 8 ranks are exact."""
-    most = 510 if dtype == np.float32 else 30
-    return ((np.arange(start, stop) * (rank + 3) + 17 * rank) % (2 * most + 1) - most).astype(dtype)
-
-
-def expected(library: Library, collective: str, x: Any, start: int, stop: int) -> Any:
-    """Return the elements start to stop of a collective's result on arrays like x."""
-    P, chunk = library.size, x.size // library.size
-    if collective == "broadcast":
-        return values(0, start, stop, x.dtype)
-    if collective in ("allreduce", "reduce_scatter"):
-        first = library.rank * chunk if collective == "reduce_scatter" else 0
-        return sum(values(rank, first + start, first + stop, x.dtype) for rank in range(P))
-    index = np.arange(start, stop)
-    parts = []
-    for rank in range(start // chunk, (stop - 1) // chunk + 1):
-        positions = index[index // chunk == rank]
-        first = library.rank * chunk - rank * chunk if collective == "alltoall" else 0
-        parts.append(values(rank, int(positions[0]) + first, int(positions[-1]) + 1 + first, x.dtype))
-    return np.concatenate(parts)
+    return f"{collective} of {x.nbytes} bytes is wrong on rank {library.rank}" if known.count_wrong(result) else "ok"
 
 
 def main(library: str, address: str) -> None:

@@ -34,6 +34,7 @@ from bench import jax_models, step_limit
 from bench.harness import bind_to_core, interleaved, machine, some_of, start_gloo
 from bench.torch_gpt import torch_gpt
 from bench.torch_images import torch_images
+from hpcai.bench.step import random_samples
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arena import views
 from hpcai.core.xp import namespace, to_library
@@ -139,15 +140,13 @@ def chosen(arguments: argparse.Namespace) -> Options:
 
 def random_batch(comm: Communicator, batch: int, context: int = 0) -> tuple[Any, Any, Dataset]:
     """Return this rank's samples and targets, windows of text with a context, and the data set that they could be from."""
+    if not context:
+        return random_samples(comm.rank, batch)
     rng = np.random.default_rng(comm.rank)
     none = np.zeros(0, np.int64)
-    if context:
-        content = np.zeros(0, np.uint8)
-        dataset = Dataset("random", content, none, content, none, shape=(context,), classes=256, context=context)
-        return rng.integers(0, 256, (batch, context)), rng.integers(0, 256, (batch, context)), dataset
-    empty = np.zeros((0, 784), np.float32)
-    dataset = Dataset("random", empty, none, empty, none, shape=(784,), classes=10)
-    return rng.normal(size=(batch, 784)).astype(np.float32), rng.integers(0, 10, batch), dataset
+    content = np.zeros(0, np.uint8)
+    dataset = Dataset("random", content, none, content, none, shape=(context,), classes=256, context=context)
+    return rng.integers(0, 256, (batch, context)), rng.integers(0, 256, (batch, context)), dataset
 
 
 def hpcai_side(

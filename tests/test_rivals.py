@@ -3,6 +3,7 @@
 import pytest
 
 from bench import rival_ranks, rivals
+from hpcai.bench import patterns
 from hpcai.comm import threads
 from hpcai.core.xp import DTYPES
 
@@ -11,7 +12,7 @@ from hpcai.core.xp import DTYPES
 @pytest.mark.parametrize("dtype", rivals.DTYPES)
 @pytest.mark.parametrize("collective", rivals.COLLECTIVES)
 def test_it_lets_right_results_through_and_no_wrong_ones(collective, dtype, size, monkeypatch):
-    monkeypatch.setattr(rival_ranks, "CHECKED_AT_ONCE", 7)
+    monkeypatch.setattr(patterns, "BLOCK", 7)
 
     def program(comm):
         library = rival_ranks.hpcai_library(comm)

@@ -136,7 +136,6 @@ def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest
 
 def _mean_by_mpi(mpi: SiteMpi, x: Array) -> Array:
     """Return the mean of `x` over the ranks, in host memory."""
-    total = np.array(to_host(x))
-    mpi.world.Allreduce(mpi.MPI.IN_PLACE, total)
+    total = mpi.allreduce(np.array(to_host(x)), "sum")
     total /= mpi.world.size
     return total

@@ -22,10 +22,6 @@ def _on_root(n: int, rank: int, ranks: int) -> slice:
     return slice(0, n if rank == 0 else 0)
 
 
-def _off_root(n: int, rank: int, ranks: int) -> slice:
-    return slice(0, 0 if rank == 0 else n)
-
-
 class CollectiveKind(NamedTuple):
     """A collective on an array that has the same length on all ranks.
 
@@ -71,7 +67,7 @@ KINDS = {
             writes=_own_chunk,
         ),
         CollectiveKind("allgather", "all-gather", "Allgather", _one_lap, is_chunked=True, reads=_own_chunk),
-        CollectiveKind("broadcast", "broadcast", "Bcast", lambda ranks: 1.0, reads=_on_root, writes=_off_root),
+        CollectiveKind("broadcast", "broadcast", "Bcast", lambda ranks: 1.0, reads=_on_root),
         CollectiveKind("alltoall", "all-to-all", "Alltoall", _one_lap, is_chunked=True, has_second_array=True),
     )
 }

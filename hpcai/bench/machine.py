@@ -147,7 +147,7 @@ class HostSurvey:
         if self.mpi.xp is not np:
             free = min(free, device.free_bytes(self.mpi.xp))
         own = MEMORY_FRACTION * free / self._host_ranks
-        return int(self.comm.allreduce(np.array([own]), "min")[0])
+        return int(self.mpi.allreduce(np.array([own]), "min")[0])
 
     def noise(self) -> list[str]:
         """Return a sentence for each sign of noise on any host, since this object was made."""
@@ -156,7 +156,7 @@ class HostSurvey:
         is_loaded = other_load > max(1.0, MAX_LOAD * (os.cpu_count() or 1))
         waiting = (_waited_for_core_s() - self._waited_s) / (time.monotonic() - self._started)
         own = [self._host_ranks / cores, self._ranks_by_core.max(), self._load if is_loaded else 0.0, waiting]
-        return signs_of_noise(*self.comm.allreduce(np.array(own, np.float64), "max").tolist())
+        return signs_of_noise(*self.mpi.allreduce(np.array(own, np.float64), "max").tolist())
 
 
 def signs_of_noise(ranks_per_core: float, sharing: float, load: float, waiting: float) -> list[str]:

@@ -76,8 +76,9 @@ def _speedups(results: BenchResults, axes: Any) -> None:
 
 def _by_size(axes: Any) -> None:
     axes.set_xscale("log", base=2)
-    axes.xaxis.get_major_locator().set_params(numticks=6)
+    axes.xaxis.get_major_locator().set_params(numticks=5)
     axes.xaxis.set_major_formatter(lambda nbytes, position: sizes.label(nbytes))
+    axes.tick_params(labelsize="small")
     axes.set_xlabel("size")
     axes.grid(alpha=0.3)
     axes.legend(fontsize="small")

@@ -52,7 +52,7 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
     results = BenchResults(survey.describe(), options)
     run = BenchRun(BenchSetting(comm, mpi, options, survey.rank_bytes()), results)
     run.show(text.header(results))
-    run.measure(Budget(comm, options.seconds))
+    run.measure(Budget(mpi, options.seconds))
 
     if not results.machine.kernels:
         remedy = votes.first(comm, "" if ops.is_native() else ops.remedy())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -23,6 +22,9 @@ DATATYPES = {"float32": "FLOAT", "float64": "DOUBLE"}
 class SiteMpi:
     """Prepares calls of MPI's collectives.
 
+    It also carries the benchmark's own times, counts and decisions, so that a faulty collective of
+    hpcai can neither hide its wrong values nor make the ranks disagree.
+
     world: mpi4py's communicator.
     stages: whether GPU arrays go through pinned host memory, since MPI is not known to take them.
     """
@@ -35,11 +37,18 @@ class SiteMpi:
         self.stages = xp is not np and not mpi_aware.takes_gpus(comm.transport)
         self._host: dict[str, tuple[Array, Pinned]] = {}
 
+    def barrier(self) -> None:
+        """Wait for all ranks."""
+        self.world.Barrier()
+
+    def allreduce(self, x: Array, op: str) -> Array:
+        """Reduce a host array in place, and return it. op: "sum", "max" or "min"."""
+        self.world.Allreduce(self.MPI.IN_PLACE, x, getattr(self.MPI, op.upper()))
+        return x
+
     def total(self, value: float) -> float:
-        """Return the sum over the ranks. MPI adds, so that a faulty hpcai cannot hide its faults."""
-        values = np.array([value], np.float64)
-        self.world.Allreduce(self.MPI.IN_PLACE, values)
-        return float(values[0])
+        """Return the sum of a number over the ranks."""
+        return float(self.allreduce(np.array([value], np.float64), "sum")[0])
 
     def prepare(self, kind: CollectiveKind, x: Array, out: Array | None = None) -> tuple[Work, Array]:
         """Return a call of the collective on `x`, and the array that holds its result afterwards.
@@ -61,7 +70,10 @@ class SiteMpi:
         read = kind.reads(*place)
         source: Any = x[read]
         download = partial(source.get, out=host_x[read])
-        upload = partial(result.set, host_result)  # type: ignore[attr-defined]
+        has_result = kind.name == "broadcast" and self.world.rank == 0
+        uploaded = slice(0 if has_result else None)
+        target: Any = result[uploaded]
+        upload = partial(target.set, host_result[uploaded])
 
         def staged() -> None:
             download()
@@ -70,7 +82,7 @@ class SiteMpi:
 
         return staged, result
 
-    def buffer(self, x: Array) -> list[Any]:
+    def _buffer(self, x: Array) -> list[Any]:
         """Return `x` in the form that mpi4py reads fastest."""
         memory = self.MPI.buffer.fromaddress(device.address(x), x.nbytes)
         return [memory, getattr(self.MPI, DATATYPES[x.dtype.name])]
@@ -78,10 +90,10 @@ class SiteMpi:
     def _call(self, kind: CollectiveKind, x: Array, out: Array | None) -> Work:
         method = getattr(self.world, kind.mpi_name)
         if kind.name == "broadcast":
-            return partial(method, self.buffer(x))
+            return partial(method, self._buffer(x))
         if out is None:
-            return partial(method, self.MPI.IN_PLACE, self.buffer(x))
-        return partial(method, self.buffer(x), self.buffer(out))
+            return partial(method, self.MPI.IN_PLACE, self._buffer(x))
+        return partial(method, self._buffer(x), self._buffer(out))
 
     def _pinned(self, role: str, like: Array) -> Array:
         """Return pinned host memory for an array. It is reused, since pinning is slow."""
@@ -91,7 +103,7 @@ class SiteMpi:
         return self._host[role][0][: like.nbytes].view(like.dtype)
 
 
-def finishing(call: Callable[[], object], x: Array) -> Work:
+def finishing(call: Work, x: Array) -> Work:
     """Return a call that also waits for the GPU of `x`; for a numpy array, `call` itself."""
     if namespace(x) is np:
         return call

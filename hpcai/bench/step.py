@@ -63,7 +63,7 @@ def gradient_bytes(width: int) -> int:
     return 4 * ((INPUTS + 1) * width + (width + 1) * width + (width + 1) * CLASSES)
 
 
-def random_batch(rank: int, batch: int) -> tuple[Array, Array, Dataset]:
+def random_samples(rank: int, batch: int) -> tuple[Array, Array, Dataset]:
     """Return a rank's samples and targets, and an empty data set of their kind."""
     rng = np.random.default_rng(rank)
     samples = np.zeros((0, INPUTS), np.float32)
@@ -128,7 +128,7 @@ def _contest(setting: BenchSetting, width: int) -> Contest:
     mpi = setting.mpi
     values = {"hidden": [width, width], "optimizer": "momentum", "lr": LR, "momentum": MOMENTUM}
     options = from_values(values | {"device": setting.options.device})
-    x, target, dataset = random_batch(comm.rank, setting.options.batch)
+    x, target, dataset = random_samples(comm.rank, setting.options.batch)
     batch = (to_library(x, mpi.xp), to_library(target, mpi.xp))
     replica = new_replica(options, dataset, comm)
     initial = np.array(to_host(replica.params))

@@ -6,10 +6,11 @@ import itertools
 import random
 import time
 from collections.abc import Callable, Iterator, Mapping
+from typing import Protocol
 
 import numpy as np
 
-from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
 
 Work = Callable[[], object]
 Clock = Callable[[], float]
@@ -18,10 +19,20 @@ REST_S = 0.01
 """After this time another library's threads have stopped spinning."""
 
 
+class Referee(Protocol):
+    """The collectives that timing itself needs: those of a Communicator, or of the site's MPI."""
+
+    def barrier(self) -> None:
+        """As Communicator.barrier."""
+
+    def allreduce(self, x: Array, op: str) -> Array:
+        """As Communicator.allreduce."""
+
+
 class Budget:
     """So many seconds from now. Every method is collective, and returns the same on all ranks."""
 
-    def __init__(self, comm: Communicator, seconds: float, clock: Clock = time.perf_counter):
+    def __init__(self, comm: Referee, seconds: float, clock: Clock = time.perf_counter):
         self.comm = comm
         self.seconds = seconds
         self.clock = clock
@@ -41,7 +52,7 @@ class Budget:
 
 
 def rounds_of(
-    comm: Communicator,
+    comm: Referee,
     sides: Mapping[str, Work],
     inner: int,
     uncounted: int = 0,
@@ -77,7 +88,7 @@ def rounds_of(
 
 
 def interleaved(
-    comm: Communicator,
+    comm: Referee,
     sides: Mapping[str, Work],
     rounds: int,
     inner: int,
@@ -89,7 +100,7 @@ def interleaved(
     return {name: [seconds[name] for seconds in timed] for name in sides}
 
 
-def _turn_s(comm: Communicator, call: Work, count: int, prepare: Work | None, clock: Clock) -> float:
+def _turn_s(comm: Referee, call: Work, count: int, prepare: Work | None, clock: Clock) -> float:
     """Return the seconds of `count` calls on this rank, without the time of `prepare`."""
     if prepare is None:
         comm.barrier()

@@ -163,7 +163,7 @@ def _compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
 def _step(results: BenchResults) -> Iterator[str]:
     if (step := results.step) is not None:
         times = f"hpcai {1e3 * step.hpcai.time_s:,.1f} ms, MPI {1e3 * step.mpi.time_s:,.1f} ms"
-        yield f"Training step: {_who_wins(step.speedup)} ({times})."
+        yield f"Training step of the {step.model}: {_who_wins(step.speedup)} ({times})."
 
 
 def _omissions(results: BenchResults) -> Iterator[str]:
