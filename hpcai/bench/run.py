@@ -29,8 +29,8 @@ from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
-WEIGHTS = {"link": 0.5, "allreduce": 2.0, "compression": 2.0, "step": 2.0}
-"""Shares of the time. Each other collective has 1."""
+WEIGHTS = {"allreduce": 2.0, "compression": 2.0, "step": 2.0}
+"""Shares of the time. Each other stage has 1."""
 
 
 class Stage(NamedTuple):

@@ -54,7 +54,7 @@ def link(measured: NodeLink | None) -> str:
     """Return the line on the link between nodes."""
     if measured is None:
         return "\nLink between nodes: not measured"
-    rate = f"{measured.bytes_per_s / 1e9:.3g} GB/s ({8 * measured.bytes_per_s / 1e9:,.1f} Gbit/s)"
+    rate = f"{measured.bytes_per_s / 1e9:.3g} GB/s ({_number(8 * measured.bytes_per_s / 1e9)} Gbit/s)"
     return f"\nLink between nodes, by MPI: latency {_number(1e6 * measured.latency_s)} us, {rate} from a node"
 
 

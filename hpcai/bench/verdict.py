@@ -146,16 +146,15 @@ def _compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
         return
     size = sizes.label(rows[0].nbytes)
     codecs = [row for row in rows if row.compress not in WITHOUT_RESIDUAL]
-    best = max(codecs or rows, key=lambda row: row.speedup)
     if not codecs:
+        best = max(rows, key=lambda row: row.speedup)
         yield f"Mean of a gradient of {size} with --compress {best.compress}: {_who_wins(best.speedup)}."
         return
     uncompressed = max([1.0, *(row.speedup for row in rows if row.compress == "none")])
-    if outcome_of(best.speedup / uncompressed) == "faster":
-        yield (
-            f"Compression pays at {size}: {best.compress} is {best.speedup:.1f}x as fast as MPI's all-reduce, "
-            f"with an error of {best.error:.1%}."
-        )
+    paying = [row for row in codecs if outcome_of(row.speedup / uncompressed) == "faster"]
+    if paying:
+        gains = ", ".join(f"{row.compress} {row.speedup:.1f}x (error {row.error:.1%})" for row in paying)
+        yield f"Compression pays at {size}. Against MPI's all-reduce: {gains}."
     else:
         yield f"Compression does not pay at {size}: no codec beats the faster uncompressed all-reduce."
 

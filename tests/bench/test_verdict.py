@@ -63,7 +63,7 @@ def test_the_verdict_says_where_hpcai_loses_and_what_is_missing():
 @pytest.mark.parametrize(
     "none, int8, expected",
     [
-        (1.0, 3.0, "Compression pays at 64 MiB: int8 is 3.0x as fast as MPI's all-reduce, with an error of 0.7%."),
+        (1.0, 3.0, "Compression pays at 64 MiB. Against MPI's all-reduce: int8 3.0x (error 0.7%)."),
         (4.0, 3.0, "Compression does not pay at 64 MiB: no codec beats the faster uncompressed all-reduce."),
         (0.2, 0.9, "Compression does not pay at 64 MiB: no codec beats the faster uncompressed all-reduce."),
     ],
