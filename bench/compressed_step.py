@@ -21,9 +21,10 @@ import numpy as np
 import hpcai
 from bench import torch_hooks
 from bench.harness import interleaved, machine, size_of, start_gloo
-from hpcai.bench.compression import MATRIX_SIDE, RepeatedMean, random_gradient, reducer_of
+from hpcai.bench.compression import MATRIX_SIDE, RepeatedMean, matrices, random_gradient
 from hpcai.comm.communicator import Communicator
 from hpcai.reduce import advice
+from hpcai.reduce.named import by_name
 from hpcai.reduce.reducer import Reducer
 
 CHOICES = "none,bf16,fp16,fp8,int8,int8sum,int4,sign,topk:0.01,randomk:0.01,powersgd:4"
@@ -43,7 +44,7 @@ def main() -> None:
     gradient = random_gradient(comm.rank, n)
     mean = comm.allreduce(gradient.copy(), "mean")
 
-    reducers = {name: reducer_of(name, comm.size, n) for name in arguments.choices.split(",")}
+    reducers = {name: by_name(name, comm.size, matrices(n)) for name in arguments.choices.split(",")}
     link = advice.measure_link(comm, gradient.nbytes)
     predicted = {name: advice.predict([(n, reducer)], comm, link).seconds for name, reducer in reducers.items()}
     sides: dict[str, Callable[[], Any]] = {LIBRARY: library(comm, gradient.copy())}

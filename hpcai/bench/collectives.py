@@ -35,7 +35,10 @@ ARRAYS = 7
 
 
 def measure(
-    setting: BenchSetting, kind: CollectiveKind, budget: Budget, report: Callable[[CollectiveDuel], None]
+    setting: BenchSetting,
+    kind: CollectiveKind,
+    budget: Budget,
+    report: Callable[[CollectiveDuel], None],
 ) -> LeftOut | None:
     """Pass each size's row to `report`, and return which sizes did not fit. Collective."""
     options = setting.options
@@ -47,7 +50,14 @@ def measure(
         return [n * dtype.itemsize for n in sorted(lengths - {0})]
 
     def make(nbytes: int) -> Contest:
-        return contest(setting.comm, setting.mpi, kind, nbytes // dtype.itemsize, dtype, options.symmetric)
+        return contest(
+            setting.comm,
+            setting.mpi,
+            kind,
+            nbytes // dtype.itemsize,
+            dtype,
+            options.symmetric,
+        )
 
     wanted = valid(sizes.upward(options.begin, options.end, options.factor))
     sweep = setting.sweep(make, wanted, budget, ARRAYS)
@@ -68,7 +78,14 @@ def measure(
     return sweep.left_out
 
 
-def contest(comm: Communicator, mpi: SiteMpi, kind: CollectiveKind, n: int, dtype: np.dtype, symmetric: bool) -> Contest:
+def contest(
+    comm: Communicator,
+    mpi: SiteMpi,
+    kind: CollectiveKind,
+    n: int,
+    dtype: np.dtype,
+    symmetric: bool,
+) -> Contest:
     """Return hpcai's call and MPI's calls on arrays of n elements. Collective."""
     xp = mpi.xp
     x = xp.zeros(n, dtype)

@@ -20,6 +20,7 @@ from hpcai.core.xp import Array, to_host, to_library
 from hpcai.reduce.combine import ErrorFeedbackState, total_residual
 from hpcai.reduce.counting import bytes_between_nodes
 from hpcai.reduce.named import by_name
+from hpcai.reduce.power_sgd import ArraySpec
 from hpcai.reduce.reducer import Reducer
 
 F32 = np.dtype(np.float32)
@@ -41,11 +42,15 @@ STATE_ARRAYS = 2
 
 
 def measure(setting: BenchSetting, budget: Budget) -> tuple[list[CodecDuel], LeftOut | None]:
-    """Return a row for each --compress at the largest size that fits, and the size that did not. Collective."""
+    """Return the codecs' rows at the largest size that fits, and the next size. Collective."""
     comm = setting.comm
     names = setting.options.compress
     errors: dict[str, float] = {}
-    lengths = sizes.leading_to(max(1, setting.options.end // F32.itemsize), FIRST_BYTES // F32.itemsize, 4)
+    lengths = sizes.leading_to(
+        max(1, setting.options.end // F32.itemsize),
+        FIRST_BYTES // F32.itemsize,
+        4,
+    )
     sweep = setting.sweep(
         lambda nbytes: _contest(setting, nbytes // F32.itemsize, errors),
         [n * F32.itemsize for n in lengths],
@@ -53,15 +58,25 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[list[CodecDuel], Lef
         ARRAYS + STATE_ARRAYS * len(names),
     )
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # of a codec that sends too much: the table shows it
+        warnings.simplefilter(
+            "ignore",
+            UserWarning,
+        )  # of a codec that sends too much: the table shows it
         measured = sweep.largest()
         if measured is None:
             return [], sweep.left_out
         n = measured.nbytes // F32.itemsize
-        node_bytes = comm.on_root(lambda: [bytes_between_nodes(comm.layout, reducer_of(name, comm.size, n), n) for name in names])
+        node_bytes = comm.on_root(lambda: [_node_bytes(comm, name, n) for name in names])
     mpi, _ = collectives.best_of_mpi(measured)
     rows = [
-        CodecDuel(measured.nbytes, side_time(measured, name), mpi, compress=name, node_bytes=sent, error=errors[name])
+        CodecDuel(
+            measured.nbytes,
+            side_time(measured, name),
+            mpi,
+            compress=name,
+            node_bytes=sent,
+            error=errors[name],
+        )
         for name, sent in zip(names, node_bytes, strict=True)
     ]
     return rows, sweep.left_out
@@ -72,11 +87,11 @@ def random_gradient(rank: int, n: int) -> Array:
     return np.random.default_rng(rank).standard_normal(n, np.float32)
 
 
-def reducer_of(name: str, ranks: int, n: int) -> Reducer:
-    """Return the reducer that --compress names, for a gradient of n elements."""
+def matrices(n: int) -> list[ArraySpec]:
+    """Return the start and the shape of each matrix in a gradient of n elements."""
     side = min(MATRIX_SIDE, math.isqrt(n))
     area = side * side
-    return by_name(name, ranks, places=[(start, (side, side)) for start in range(0, n - area + 1, area)])
+    return [(start, (side, side)) for start in range(0, n - area + 1, area)]
 
 
 class RepeatedMean:
@@ -108,7 +123,8 @@ def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest
     mpi = setting.mpi
     gradient = to_library(random_gradient(comm.rank, n), mpi.xp)
     x = comm.adopt(gradient)  # where a training run keeps its gradient
-    means = {name: RepeatedMean(comm, reducer_of(name, comm.size, n), x) for name in setting.options.compress}
+    reducers = {name: by_name(name, comm.size, matrices(n)) for name in setting.options.compress}
+    means = {name: RepeatedMean(comm, reducer, x) for name, reducer in reducers.items()}
     rivals = collectives.mpi_entries(mpi, KINDS["allreduce"], gradient.copy())
 
     sides = {name: finishing(mean, x) for name, mean in means.items()}
@@ -127,11 +143,16 @@ def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest
             # A codec may round as it likes, but must keep what it leaves out for the next step.
             delivered = _mean_by_mpi(mpi, gradient - repeated.withheld())
             is_right = np.abs(mean - delivered) <= TOLERANCE
-            wrong[name] = int(mpi.total(n - np.count_nonzero(is_right)))
-            errors[name] = mpi.total(float(np.linalg.norm(mean - exact) / np.linalg.norm(exact))) / comm.size
+            wrong[name] = int(mpi.total(n - int(np.count_nonzero(is_right))))
+            error = float(np.linalg.norm(mean - exact) / np.linalg.norm(exact))
+            errors[name] = mpi.total(error) / comm.size
         return wrong
 
     return Contest(sides, prepare, check)
+
+
+def _node_bytes(comm: Communicator, name: str, n: int) -> float:
+    return bytes_between_nodes(comm.layout, by_name(name, comm.size, matrices(n)), n)
 
 
 def _mean_by_mpi(mpi: SiteMpi, x: Array) -> Array:

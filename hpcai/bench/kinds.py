@@ -56,7 +56,13 @@ def _one_lap(ranks: int) -> float:
 KINDS = {
     kind.name: kind
     for kind in (
-        CollectiveKind("allreduce", "all-reduce", "Allreduce", lambda ranks: 2 * _one_lap(ranks), has_second_array=True),
+        CollectiveKind(
+            "allreduce",
+            "all-reduce",
+            "Allreduce",
+            lambda ranks: 2 * _one_lap(ranks),
+            has_second_array=True,
+        ),
         CollectiveKind(
             "reduce_scatter",
             "reduce-scatter",
@@ -66,8 +72,22 @@ KINDS = {
             has_second_array=True,
             writes=_own_chunk,
         ),
-        CollectiveKind("allgather", "all-gather", "Allgather", _one_lap, is_chunked=True, reads=_own_chunk),
+        CollectiveKind(
+            "allgather",
+            "all-gather",
+            "Allgather",
+            _one_lap,
+            is_chunked=True,
+            reads=_own_chunk,
+        ),
         CollectiveKind("broadcast", "broadcast", "Bcast", lambda ranks: 1.0, reads=_on_root),
-        CollectiveKind("alltoall", "all-to-all", "Alltoall", _one_lap, is_chunked=True, has_second_array=True),
+        CollectiveKind(
+            "alltoall",
+            "all-to-all",
+            "Alltoall",
+            _one_lap,
+            is_chunked=True,
+            has_second_array=True,
+        ),
     )
 }

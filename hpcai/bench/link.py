@@ -28,7 +28,12 @@ LATENCY_SHARE = 0.2
 def measure(setting: BenchSetting, budget: Budget) -> tuple[NodeLink | None, LeftOut | None]:
     """Return latency and bandwidth, and the size of a rank's message that did not fit. Collective."""
     rails = setting.comm.layout.smallest
-    pings = setting.sweep(partial(_ping_pong, setting), [PING_BYTES], budget.share(LATENCY_SHARE), ARRAYS)
+    pings = setting.sweep(
+        partial(_ping_pong, setting),
+        [PING_BYTES],
+        budget.share(LATENCY_SHARE),
+        ARRAYS,
+    )
     series = sizes.leading_to(LAST_BYTES // rails, max(1, FIRST_BYTES // rails), 4)
     shifts = setting.sweep(partial(_shift, setting), series, budget, ARRAYS)
     ping = pings.largest()

@@ -34,7 +34,17 @@ MAX_WAITING = 0.05
 MAX_LOAD = 0.1
 """A host is loaded if other programs want this fraction of its cores, and more than one core."""
 
-SETTINGS = ("ALGORITHM", "CONNECTIONS", "EXECUTOR", "GPU_MPI", "LOSSLESS", "NODE", "RANKS_PER_NODE", "REACH", "ZERO_COPY")
+SETTINGS = (
+    "ALGORITHM",
+    "CONNECTIONS",
+    "EXECUTOR",
+    "GPU_MPI",
+    "LOSSLESS",
+    "NODE",
+    "RANKS_PER_NODE",
+    "REACH",
+    "ZERO_COPY",
+)
 """The HPCAI_ variables that change what is measured."""
 
 THREAD_LEVELS = ("SINGLE", "FUNNELED", "SERIALIZED", "MULTIPLE")
@@ -117,9 +127,10 @@ class HostSurvey:
             hosts=int(self.mpi.total(self._is_first)),
             text=str(comm.layout),
         )
+        levels = {getattr(MPI, f"THREAD_{name}"): name for name in THREAD_LEVELS}
         setup = MpiSetup(
             library=comm.transport.describe(),
-            thread_level=next(level for level in THREAD_LEVELS if getattr(MPI, f"THREAD_{level}") == MPI.Query_thread()),
+            thread_level=levels[MPI.Query_thread()],
             launcher=launch().name or "none",
             staged_through_host=self.mpi.stages,
         )
@@ -155,7 +166,8 @@ class HostSurvey:
         other_load = self._load - self._host_ranks  # the ranks have just started, so they may count
         is_loaded = other_load > max(1.0, MAX_LOAD * (os.cpu_count() or 1))
         waiting = (_waited_for_core_s() - self._waited_s) / (time.monotonic() - self._started)
-        own = [self._host_ranks / cores, self._ranks_by_core.max(), self._load if is_loaded else 0.0, waiting]
+        load = self._load if is_loaded else 0.0
+        own = [self._host_ranks / cores, self._ranks_by_core.max(), load, waiting]
         return signs_of_noise(*self.mpi.allreduce(np.array(own, np.float64), "max").tolist())
 
 
@@ -170,16 +182,18 @@ def signs_of_noise(ranks_per_core: float, sharing: float, load: float, waiting: 
     warnings = []
     if ranks_per_core > 1:
         warnings.append(
-            f"Cores are oversubscribed ({ranks_per_core:.2g} ranks per core), which slows an MPI that "
-            "polls far more than hpcai. Start at most one rank per core."
+            f"Cores are oversubscribed (ranks per core: {ranks_per_core:.3g}). That slows an MPI "
+            "that polls far more than it slows hpcai. Start at most one rank per core.",
         )
     elif sharing > 1:
         warnings.append(
             f"Ranks are not bound to their own cores: {counted(int(sharing), 'rank')} may run on the same "
-            "one. Use mpirun --bind-to core, or srun --cpu-bind=cores."
+            "one. Use mpirun --bind-to core, or srun --cpu-bind=cores.",
         )
     if load:
-        warnings.append(f"Other programs were running: a host's load average was {load:.1f} at the start.")
+        warnings.append(
+            f"Other programs were running: a host's load average was {load:.1f} at the start.",
+        )
     if waiting > MAX_WAITING:
         warnings.append(f"A rank waited for a core during {waiting:.0%} of the time.")
     return warnings

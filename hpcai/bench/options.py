@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Callable, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -86,7 +85,12 @@ def _parser() -> Parser:
 
     add = parser.add_argument_group("what to measure").add_argument
     add("--parts", type=_names(PARTS), metavar="NAMES", help=f"some of {','.join(PARTS)} (all)")
-    add("--collectives", type=_names(tuple(KINDS)), metavar="NAMES", help=f"some of {','.join(KINDS)} (all)")
+    add(
+        "--collectives",
+        type=_names(tuple(KINDS)),
+        metavar="NAMES",
+        help=f"some of {','.join(KINDS)} (all)",
+    )
     add(
         "--compress",
         type=_names(),
@@ -98,7 +102,13 @@ def _parser() -> Parser:
     add = parser.add_argument_group("arrays").add_argument
     add("-b", "--begin", type=size, metavar="BYTES", help="the smallest size (%(default)s)")
     add("-e", "--end", type=size, metavar="BYTES", help="the largest size, also to compress (64M)")
-    add("-f", "--factor", type=argument(whole(2, MAX_BYTES)), metavar="N", help="between sizes (%(default)s)")
+    add(
+        "-f",
+        "--factor",
+        type=argument(whole(2, MAX_BYTES)),
+        metavar="N",
+        help="between sizes (%(default)s)",
+    )
     add("-d", "--dtype", choices=("f32", "f64"), help="of the collectives (%(default)s)")
     add("--symmetric", action="store_true", help="give hpcai's collectives symmetric arrays")
 
@@ -113,11 +123,22 @@ def _parser() -> Parser:
         metavar="S",
         help="the time budget; sizes that do not fit are left out (%(default)g)",
     )
-    add("-n", "--rounds", type=positive, metavar="N", help="samples of each time, at most (%(default)s)")
+    add(
+        "-n",
+        "--rounds",
+        type=positive,
+        metavar="N",
+        help="samples of each time, at most (%(default)s)",
+    )
 
     add = parser.add_argument_group("output").add_argument
     add("--json", type=argument(_path), metavar="FILE", help="write all results and samples")
-    add("--plot", type=argument(_path), metavar="FILE", help=f"draw the results ({', '.join(PLOT_FORMATS)})")
+    add(
+        "--plot",
+        type=argument(_path),
+        metavar="FILE",
+        help=f"draw the results ({', '.join(PLOT_FORMATS)})",
+    )
     return parser
 
 
@@ -142,7 +163,9 @@ def _names(known: Sequence[str] = ()) -> Callable[[str], tuple[str, ...]]:
         for name in names:
             if known and name not in known:
                 hint = did_you_mean(name, known)
-                raise argparse.ArgumentTypeError(f"expected some of {','.join(known)}, got {short_repr(name)}{hint}")
+                raise argparse.ArgumentTypeError(
+                    f"expected some of {','.join(known)}, got {short_repr(name)}{hint}",
+                )
         return names
 
     return read
@@ -150,11 +173,13 @@ def _names(known: Sequence[str] = ()) -> Callable[[str], tuple[str, ...]]:
 
 def _check_plot(plot: Path, json: Path | None) -> None:
     if plot.suffix.lower() not in PLOT_FORMATS:
-        raise UsageError(f"--plot: expected a name that ends in {', '.join(PLOT_FORMATS)}; got {short_repr(str(plot))}")
+        raise UsageError(
+            f"--plot: expected a name that ends in {', '.join(PLOT_FORMATS)}; got {short_repr(str(plot))}",
+        )
     if json is not None and os.path.realpath(json) == os.path.realpath(plot):
-        raise UsageError(f"expected different files for --json and --plot, got {short_repr(str(plot))} twice")
-    if find_spec("matplotlib") is None:
-        raise UsageError("--plot needs matplotlib: pip install matplotlib, or leave out --plot")
+        raise UsageError(
+            f"expected different files for --json and --plot, got {short_repr(str(plot))} twice",
+        )
 
 
 def _require_replaceable(path: Path) -> None:

@@ -11,14 +11,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 
-import ml_dtypes
 import numpy as np
 
 from hpcai.bench.kinds import CollectiveKind
+from hpcai.core.text import counted
 from hpcai.core.xp import Array, copy_into, to_host
 
 BLOCK = 1 << 16
 """Elements that are made or compared at a time."""
+
+EXACT_BITS = {"bfloat16": 8, "float16": 11, "float32": 24}
+"""Integers of so many bits are exact. Wider types get the values of float32."""
 
 POISON = -1
 """No result has this value."""
@@ -27,7 +30,15 @@ POISON = -1
 class KnownValues:
     """The input and the right result of one collective on one rank."""
 
-    def __init__(self, kind: CollectiveKind, n: int, dtype: np.dtype, rank: int, ranks: int, op: str = "sum"):
+    def __init__(
+        self,
+        kind: CollectiveKind,
+        n: int,
+        dtype: np.dtype,
+        rank: int,
+        ranks: int,
+        op: str = "sum",
+    ):
         """n: the array's length. op: of a reduction. Raises: ValueError if no sum would be exact."""
         self.kind = kind
         self.n = n
@@ -36,14 +47,17 @@ class KnownValues:
         self.ranks = ranks
         self.op = op
         self._reduces = kind.name in ("allreduce", "reduce_scatter")
-        digits = 24 if dtype.kind in "iu" else min(24, ml_dtypes.finfo(dtype).nmant + 1)
-        max_value = (1 << digits) // (ranks if self._reduces else 1)
+        bits = EXACT_BITS.get(dtype.name, EXACT_BITS["float32"])
+        max_value = (1 << bits) // (ranks if self._reduces else 1)
         if max_value < 4:
-            raise ValueError(f"expected at most {1 << digits - 2} ranks for exact sums of {dtype}, got {ranks}")
+            limit = counted(2**bits // 4, "rank")
+            raise ValueError(f"expected at most {limit} for exact sums of {dtype}, got {ranks}")
         self._offsets = max_value // 2
         self._weights = max(2, min(ranks, math.isqrt(max_value)))
         self._slopes = self._offsets // self._weights
-        self._reduced_weight = getattr(np, "sum" if op == "mean" else op)(self._weight(np.arange(ranks)))
+        self._reduced_weight = getattr(np, "sum" if op == "mean" else op)(
+            self._weight(np.arange(ranks)),
+        )
 
     def fill(self, x: Array) -> None:
         """Write this rank's input into `x`, on the host or on a GPU, and POISON into the rest."""

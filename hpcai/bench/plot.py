@@ -13,12 +13,25 @@ from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, SideTime, StepDuel
 from hpcai.bench.verdict import BenchVerdict
+from hpcai.core.text import one_line
+from hpcai.errors import UsageError
 
 COLORS = {"hpcai": "tab:blue", "MPI": "tab:orange"}
+KIND_MARKERS = "osD^v"
+KIND_COLORS = ("black", "tab:green", "tab:purple", "tab:brown", "tab:cyan")
 MAX_COLUMNS = 4
 PANEL_INCHES = (3.8, 3.2)
 TITLE_CHARACTERS = 42
 """Of a line of the title, for each column of panels."""
+
+
+def require_matplotlib() -> None:
+    """Raise UsageError if matplotlib cannot be imported, so that no measurement is lost to that."""
+    try:
+        import matplotlib.figure  # noqa: F401
+    except ImportError as error:
+        advice = "pip install matplotlib, or leave out --plot"
+        raise UsageError(f"--plot needs matplotlib ({one_line(error)}): {advice}") from None
 
 
 def draw(results: BenchResults, verdict: BenchVerdict, path: Path) -> None:
@@ -55,18 +68,38 @@ def _panels(results: BenchResults) -> list[Callable[[Any], None]]:
 
 def _collective(title: str, rows: Sequence[CollectiveDuel], axes: Any) -> None:
     nbytes = [row.nbytes for row in rows]
-    axes.plot(nbytes, [row.busbw(row.hpcai) for row in rows], "o-", color=COLORS["hpcai"], markersize=4, label="hpcai")
-    axes.plot(nbytes, [row.busbw(row.mpi) for row in rows], "s--", color=COLORS["MPI"], markersize=4, label="MPI")
+    axes.plot(
+        nbytes,
+        [row.busbw(row.hpcai) for row in rows],
+        "o-",
+        color=COLORS["hpcai"],
+        markersize=4,
+        label="hpcai",
+    )
+    axes.plot(
+        nbytes,
+        [row.busbw(row.mpi) for row in rows],
+        "s--",
+        color=COLORS["MPI"],
+        markersize=4,
+        label="MPI",
+    )
     axes.set(title=title, ylabel="bus bandwidth (GB/s)", yscale="log")
     _by_size(axes)
 
 
 def _speedups(results: BenchResults, axes: Any) -> None:
-    styles = zip(KINDS.values(), "osD^v", ("black", "tab:green", "tab:purple", "tab:brown", "tab:cyan"), strict=True)
-    for kind, marker, color in styles:
+    for kind, marker, color in zip(KINDS.values(), KIND_MARKERS, KIND_COLORS, strict=True):
         if rows := results.rows_of(kind):
             speedups = [row.speedup for row in rows]
-            axes.plot([row.nbytes for row in rows], speedups, marker=marker, color=color, markersize=3, label=kind.title)
+            axes.plot(
+                [row.nbytes for row in rows],
+                speedups,
+                marker=marker,
+                color=color,
+                markersize=3,
+                label=kind.title,
+            )
     axes.axhline(1, color="0.4", linewidth=1)
     axes.set(title="Speedup: above 1, hpcai is faster", ylabel="MPI's time / hpcai's time")
     axes.set_yscale("log", base=2)
@@ -97,7 +130,12 @@ def _step(duel: StepDuel, axes: Any) -> None:
 def _bars(axes: Any, mpi: SideTime, of_hpcai: dict[str, SideTime]) -> None:
     sides = {"MPI": mpi, **of_hpcai}
     colors = [COLORS["MPI"]] + [COLORS["hpcai"]] * len(of_hpcai)
-    bars = axes.barh(list(sides), [1e3 * side.time_s for side in sides.values()], color=colors, height=0.6)
+    bars = axes.barh(
+        list(sides),
+        [1e3 * side.time_s for side in sides.values()],
+        color=colors,
+        height=0.6,
+    )
     axes.bar_label(bars, fmt="{:,.1f}", padding=3)
     axes.invert_yaxis()
     axes.margins(x=0.2)

@@ -45,7 +45,12 @@ class SideTime(NamedTuple):
 
     def as_json(self) -> dict[str, Any]:
         """Return the samples with their summary."""
-        return {"time_s": self.time_s, "spread": self.spread, "wrong": self.wrong, "samples_s": self.samples_s}
+        return {
+            "time_s": self.time_s,
+            "spread": self.spread,
+            "wrong": self.wrong,
+            "samples_s": self.samples_s,
+        }
 
 
 def side_time(measured: Measured, name: str) -> SideTime:

@@ -33,7 +33,7 @@ WEIGHTS = {"allreduce": 2.0, "compression": 2.0, "step": 2.0}
 """Shares of the time. Each other stage has 1."""
 
 
-class Stage(NamedTuple):
+class BenchStage(NamedTuple):
     """A part of the run, or one collective. `measure` records and prints its results."""
 
     name: str
@@ -46,7 +46,11 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
     Raises: UsageError before anything is measured, HpcaiError after wrong values; on all ranks.
     """
     if is_encrypted(comm.transport):
-        raise UsageError("expected a job without encryption, since MPI's own calls have none; unset HPCAI_ENCRYPT")
+        raise UsageError(
+            "expected a job without encryption, since MPI's own calls have none; unset HPCAI_ENCRYPT",
+        )
+    if options.plot is not None:
+        comm.on_root(plot.require_matplotlib)
     mpi = SiteMpi(comm, _array_library(comm, options))
     survey = HostSurvey(comm, mpi)
     results = BenchResults(survey.describe(), options)
@@ -56,13 +60,17 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
 
     if not results.machine.kernels:
         remedy = votes.first(comm, "" if ops.is_native() else ops.remedy())
-        results.warnings.append(f"hpcai ran without its native kernels, which is much slower: {remedy}.")
+        results.warnings.append(
+            f"hpcai ran without its native kernels, which is much slower: {remedy}.",
+        )
     results.warnings += [*survey.noise(), *verdict.unsteadiness(results)]
     judged = verdict.judge(results)
     run.show(text.ending(results, judged))
     comm.on_root(partial(_write_files, results, judged))
     if wrong := sum(results.wrong().values()):
-        raise HpcaiError(f"expected no wrong value, got {counted(wrong, 'wrong value')}; the verdict says where")
+        raise HpcaiError(
+            f"expected no wrong value, got {counted(wrong, 'wrong value')}; the verdict says where",
+        )
     return results
 
 
@@ -90,18 +98,18 @@ class BenchRun:
             with unfailing("stdout"):
                 print(lines, flush=True)
 
-    def _stages(self) -> list[Stage]:
+    def _stages(self) -> list[BenchStage]:
         comm = self.setting.comm
         options = self.setting.options
         stages = []
         if "link" in options.parts and len(comm.layout.nodes) > 1:
-            stages.append(Stage("link", self._link))
+            stages.append(BenchStage("link", self._link))
         if "collectives" in options.parts and comm.size > 1:
-            stages += [Stage(name, partial(self._collective, KINDS[name])) for name in options.collectives]
+            stages += [BenchStage(name, partial(self._collective, KINDS[name])) for name in options.collectives]
         if "compression" in options.parts and comm.size > 1:
-            stages.append(Stage("compression", self._compression))
+            stages.append(BenchStage("compression", self._compression))
         if "step" in options.parts:
-            stages.append(Stage("step", self._step))
+            stages.append(BenchStage("step", self._step))
         return stages
 
     def _link(self, budget: Budget) -> LeftOut | None:

@@ -20,6 +20,12 @@ class BenchSetting(NamedTuple):
     options: BenchOptions
     rank_bytes: int
 
-    def sweep(self, make: Callable[[int], Contest], wanted: Sequence[int], budget: Budget, arrays: int) -> Sweep:
+    def sweep(
+        self,
+        make: Callable[[int], Contest],
+        wanted: Sequence[int],
+        budget: Budget,
+        arrays: int,
+    ) -> Sweep:
         """Return the sweep of a contest in which a rank holds so many arrays of each size."""
         return Sweep(make, wanted, budget, self.options.rounds, self.rank_bytes // arrays)

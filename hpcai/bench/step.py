@@ -48,13 +48,24 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[StepDuel | None, Lef
     widths = {gradient_bytes(width): width for width in sizes.leading_to(options.width, FIRST_WIDTH, 2)}
     activation_bytes = ACTIVATIONS * 4 * options.batch * max(INPUTS, options.width)
     setting = setting._replace(rank_bytes=setting.rank_bytes - activation_bytes)
-    sweep = setting.sweep(lambda nbytes: _contest(setting, widths[nbytes]), list(widths), budget, ARRAYS)
+    sweep = setting.sweep(
+        lambda nbytes: _contest(setting, widths[nbytes]),
+        list(widths),
+        budget,
+        ARRAYS,
+    )
     measured = sweep.largest()
     if measured is None:
         return None, sweep.left_out
     width = widths[measured.nbytes]
     model = f"MLP {INPUTS}-{width}-{width}-{CLASSES}"
-    duel = StepDuel(measured.nbytes, side_time(measured, "hpcai"), side_time(measured, "mpi"), model, options.batch)
+    duel = StepDuel(
+        measured.nbytes,
+        side_time(measured, "hpcai"),
+        side_time(measured, "mpi"),
+        model,
+        options.batch,
+    )
     return duel, sweep.left_out
 
 
@@ -83,7 +94,8 @@ class TrainerStep:
 
     def __call__(self) -> None:
         """Make a step. Collective."""
-        train_step(self.replica, self.x, self.target, self.replica.mesh.dp.size * len(self.x), self.steps, LR)
+        global_batch = self.replica.mesh.dp.size * len(self.x)
+        train_step(self.replica, self.x, self.target, global_batch, self.steps, LR)
         self.steps += 1
 
 

@@ -82,7 +82,14 @@ class LeftOut(NamedTuple):
 class Sweep:
     """The measurements of one contest by size. After iterating, `left_out` says what is missing."""
 
-    def __init__(self, make: Callable[[int], Contest], wanted: Sequence[int], budget: Budget, rounds: int, max_bytes: int):
+    def __init__(
+        self,
+        make: Callable[[int], Contest],
+        wanted: Sequence[int],
+        budget: Budget,
+        rounds: int,
+        max_bytes: int,
+    ):
         """Measure nothing yet.
 
         Args:   make: returns the contest for a size in bytes. Collective.
@@ -137,10 +144,23 @@ class Sweep:
         min_cost_s = make_s + (UNTIMED_ROUNDS + MIN_ROUNDS) * round_s + check_s
         return Measured(nbytes, samples, wrong, calls, min_cost_s)
 
-    def _sample(self, contest: Contest, calls: int, max_rounds: int, share: Budget) -> dict[str, list[float]]:
+    def _sample(
+        self,
+        contest: Contest,
+        calls: int,
+        max_rounds: int,
+        share: Budget,
+    ) -> dict[str, list[float]]:
         """Time rounds until the share is used. The first MIN_ROUNDS may use the whole budget."""
         samples: dict[str, list[float]] = {name: [] for name in contest.sides}
-        rounds = rounds_of(share.comm, contest.sides, calls, int(calls > 1), contest.prepare, clock=share.clock)
+        rounds = rounds_of(
+            share.comm,
+            contest.sides,
+            calls,
+            int(calls > 1),
+            contest.prepare,
+            clock=share.clock,
+        )
         start_s = share.used_s()
         for done, seconds in enumerate(itertools.islice(rounds, max_rounds), start=1):
             for name, values in samples.items():

@@ -6,7 +6,15 @@ import textwrap
 
 from hpcai.bench import sizes
 from hpcai.bench.kinds import CollectiveKind
-from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, Duel, NodeLink, SideTime, StepDuel
+from hpcai.bench.results import (
+    BenchResults,
+    CodecDuel,
+    CollectiveDuel,
+    Duel,
+    NodeLink,
+    SideTime,
+    StepDuel,
+)
 from hpcai.bench.sweep import LeftOut
 from hpcai.bench.verdict import BenchVerdict, outcome_of
 from hpcai.core.text import counted, printable
@@ -24,7 +32,10 @@ def header(results: BenchResults) -> str:
     machine = results.machine
     options = results.options
     layout = machine.layout
-    facts = {"ranks": f"{layout.ranks:,}, on {layout.text}", "host": f"{machine.processor}, {counted(machine.cores, 'core')}"}
+    facts = {
+        "ranks": f"{layout.ranks:,}, on {layout.text}",
+        "host": f"{machine.processor}, {counted(machine.cores, 'core')}",
+    }
     if layout.hosts < layout.nodes:
         facts["ranks"] += f"; the nodes are simulated on {counted(layout.hosts, 'host')}"
     if machine.gpu:
@@ -79,7 +90,10 @@ def collective_row(row: CollectiveDuel) -> str:
     line = COLLECTIVE_SIZE.format(sizes.label(row.nbytes), row.count, row.type)
     for side in (row.hpcai, row.mpi):
         line += COLLECTIVE_SIDE.format(
-            _number(1e6 * side.time_s), _bandwidth(row.algbw(side)), _bandwidth(row.busbw(side)), _wrong(side)
+            _number(1e6 * side.time_s),
+            _bandwidth(row.algbw(side)),
+            _bandwidth(row.busbw(side)),
+            _wrong(side),
         )
     return f"{line}  {_speedup(row)}"
 
@@ -97,15 +111,41 @@ def compression(rows: list[CodecDuel]) -> str:
     lines = [
         "",
         f"Compression: the mean of a gradient of {sizes.label(first.nbytes)} (f32, normally distributed, symmetric array)",
-        CODEC_LINE.format("--compress", "time", "effective", "between nodes", "error", "#wrong", "speedup"),
+        CODEC_LINE.format(
+            "--compress",
+            "time",
+            "effective",
+            "between nodes",
+            "error",
+            "#wrong",
+            "speedup",
+        ),
         CODEC_LINE.format("", "(ms)", "(GB/s)", "(from a node)", "", "", ""),
         CODEC_LINE.format(
-            "(MPI_Allreduce)", _milliseconds(first.mpi), _bandwidth(first.algbw(first.mpi)), "", "", _wrong(first.mpi), ""
+            "(MPI_Allreduce)",
+            _milliseconds(first.mpi),
+            _bandwidth(first.algbw(first.mpi)),
+            "",
+            "",
+            _wrong(first.mpi),
+            "",
         ),
     ]
     for row in rows:
-        figures = (_milliseconds(row.hpcai), _bandwidth(row.algbw(row.hpcai)), sizes.label(row.node_bytes))
-        lines.append(CODEC_LINE.format(row.compress[:18], *figures, f"{row.error:.2%}", _wrong(row.hpcai), _speedup(row)))
+        figures = (
+            _milliseconds(row.hpcai),
+            _bandwidth(row.algbw(row.hpcai)),
+            sizes.label(row.node_bytes),
+        )
+        lines.append(
+            CODEC_LINE.format(
+                row.compress[:18],
+                *figures,
+                f"{row.error:.2%}",
+                _wrong(row.hpcai),
+                _speedup(row),
+            ),
+        )
     return "\n".join(line.rstrip() for line in lines)
 
 
@@ -143,7 +183,11 @@ def ending(results: BenchResults, verdict: BenchVerdict) -> str:
 
 def _wrapped(text: str, prefix: str) -> str:
     return textwrap.fill(
-        printable(text), WIDTH, initial_indent=prefix, subsequent_indent=" " * len(prefix), break_on_hyphens=False
+        printable(text),
+        WIDTH,
+        initial_indent=prefix,
+        subsequent_indent=" " * len(prefix),
+        break_on_hyphens=False,
     )
 
 

@@ -51,7 +51,11 @@ def outcome_of(speedup: float) -> str:
 def judge(results: BenchResults) -> BenchVerdict:
     """Return the verdict on a run."""
     if any(results.wrong().values()):
-        return BenchVerdict("wrong", "values are WRONG, so the times mean nothing.", list(_wrong_values(results)))
+        return BenchVerdict(
+            "wrong",
+            "values are WRONG, so the times mean nothing.",
+            list(_wrong_values(results)),
+        )
     layout = results.machine.layout
     if layout.ranks == 1:
         advice = "Start it as you start a training run, such as: mpirun -n 4 python -m hpcai.bench"
@@ -65,7 +69,12 @@ def judge(results: BenchResults) -> BenchVerdict:
     outcomes = {outcome_of(row.speedup) for row in results.collectives}
     if outcome in ("faster", "slower") and outcomes - {outcome, "tie"}:
         headline += ", but not everywhere"
-    details = [*_collectives(results), *_compression(results.compression), *_step(results), *_omissions(results)]
+    details = [
+        *_collectives(results),
+        *_compression(results.compression),
+        *_step(results),
+        *_omissions(results),
+    ]
     if results.warnings:
         details.append("Do not rely on these figures before you have dealt with the warnings above.")
     return BenchVerdict(outcome, f"{headline}.", details)
@@ -112,7 +121,9 @@ def _who_wins(speedup: float) -> str:
     outcome = outcome_of(speedup)
     if outcome == "tie":
         return "both are about as fast"
-    return f"hpcai is {speedup:.1f}x as fast" if outcome == "faster" else f"MPI is {1 / speedup:.1f}x as fast"
+    if outcome == "faster":
+        return f"hpcai is {speedup:.1f}x as fast"
+    return f"MPI is {1 / speedup:.1f}x as fast"
 
 
 def _collectives(results: BenchResults) -> Iterator[str]:

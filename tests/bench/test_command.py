@@ -11,8 +11,9 @@ import pytest
 
 import hpcai.bench
 from hpcai.bench import __main__ as main_module
-from hpcai.bench import options
+from hpcai.bench import options, run
 from hpcai.bench.kinds import KINDS
+from hpcai.comm import threads
 from hpcai.errors import UsageError
 from tests import command, device
 
@@ -158,17 +159,27 @@ def test_a_refusal_is_one_line_before_any_measurement(tmp_path):
         ("--json file/out.json", "cannot be written to"),
         ("--plot plot.bmp", "expected a name that ends in .png, .svg, .pdf"),
         ("--plot a.png --json ./a.png", "expected different files"),
-        ("--plot a.png", "--plot needs matplotlib"),
     ],
 )
 def test_bad_arguments(arguments, message, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(options, "find_spec", lambda name: None)
     (tmp_path / "file").touch()
     with pytest.raises(UsageError) as refusal:
         options.parse(arguments.split())
     assert message in str(refusal.value)
     assert os.listdir(tmp_path) == ["file"]
+
+
+def test_a_plot_without_matplotlib_is_refused_before_any_output(tmp_path, monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
+    chosen = options.parse(["--plot", str(tmp_path / "plot.png")])
+
+    def program(comm):
+        with pytest.raises(UsageError, match="--plot needs matplotlib .*: pip install matplotlib"):
+            run.compare(comm, chosen)
+
+    threads.run(2, program)
+    assert capsys.readouterr().out == ""
 
 
 def test_a_forecast_gets_all_arguments(monkeypatch):

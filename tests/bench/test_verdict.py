@@ -86,7 +86,7 @@ def test_unsteady_and_scarce_samples_are_warned_of():
     "signs, expected",
     [
         ((1, 1, 0, 0.01), []),
-        ((2, 4, 0, 0), ["oversubscribed (2 ranks per core)"]),
+        ((2, 4, 0, 0), ["oversubscribed (ranks per core: 2)"]),
         ((0.5, 64, 0, 0), ["not bound to their own cores: 64 ranks"]),
         ((1, 1, 140, 0.3), ["load average was 140.0", "during 30% of the time"]),
     ],
