@@ -29,8 +29,8 @@ LAYERS = {
             "reduce parallel coupling data",
             "strategies inference torch embeddings",
             "train predict export generate",
-            "report shrink submit doctor bench registry rl recommend",
-            "serve __main__",
+            "report shrink submit doctor registry rl recommend",
+            "serve bench __main__",
         ),
         1,
     )

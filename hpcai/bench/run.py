@@ -26,6 +26,7 @@ from hpcai.core import strict_json
 from hpcai.core.files import replacing
 from hpcai.core.output import unfailing
 from hpcai.core.text import counted
+from hpcai.doctor import fabric
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
@@ -58,12 +59,7 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
     run.show(text.header(results))
     run.measure(Budget(mpi, options.seconds))
 
-    if not results.machine.kernels:
-        remedy = votes.first(comm, "" if ops.is_native() else ops.remedy())
-        results.warnings.append(
-            f"hpcai ran without its native kernels, which is much slower: {remedy}.",
-        )
-    results.warnings += [*survey.noise(), *verdict.unsteadiness(results)]
+    results.warnings = [*_setup_warnings(comm), *survey.noise(), *verdict.unsteadiness(results)]
     judged = verdict.judge(results)
     run.show(text.ending(results, judged))
     comm.on_root(partial(_write_files, results, judged))
@@ -155,6 +151,15 @@ def _array_library(comm: Communicator, options: BenchOptions) -> Any:
     if first := votes.first(comm, problem and f"--device cuda on rank {comm.rank}: {problem}"):
         raise UsageError(first)
     return xp
+
+
+def _setup_warnings(comm: Communicator) -> list[str]:
+    """Return warnings about an installation that slows either side. Collective."""
+    warnings = []
+    if remedy := votes.first(comm, "" if ops.is_native() else ops.remedy()):
+        warnings.append(f"hpcai ran without its native kernels, which is much slower: {remedy}.")
+    warnings += [f"Fabric: {finding}." for _, finding, is_ok in fabric.findings(comm) if not is_ok]
+    return warnings
 
 
 def _write_files(results: BenchResults, judged: verdict.BenchVerdict) -> None:

@@ -14,8 +14,10 @@ from hpcai.bench import __main__ as main_module
 from hpcai.bench import options, run
 from hpcai.bench.kinds import KINDS
 from hpcai.comm import threads
+from hpcai.comm.launch import host
+from hpcai.doctor import fabric
 from hpcai.errors import UsageError
-from tests import command, device
+from tests import command, device, nodes
 
 ROOT = str(Path(__file__).parents[2])
 TINY = ("-b", "1K", "-e", "16K", "-f", "16", "-n", "1", "--width", "8", "--batch", "4", "--seconds", "100000")
@@ -180,6 +182,16 @@ def test_a_plot_without_matplotlib_is_refused_before_any_output(tmp_path, monkey
 
     threads.run(2, program)
     assert capsys.readouterr().out == ""
+
+
+def test_an_mpi_that_ignores_the_fabric_is_warned_of(monkeypatch):
+    monkeypatch.setattr(host, "fabrics", lambda: [host.FabricAdapter("InfiniBand", "mlx5_0")])
+    monkeypatch.setattr(fabric, "inspect", lambda: fabric.MpiOnHost("", [], has_device_open=False))
+    monkeypatch.setattr(run, "ops", types.SimpleNamespace(is_native=lambda: True))
+    (warning,), on_other_rank = nodes.on_nodes("ab", run._setup_warnings)
+    assert "InfiniBand (mlx5_0) is active, but MPI has not opened it" in warning
+    assert on_other_rank == [warning]
+    assert nodes.on_nodes("aa", run._setup_warnings) == [[], []]
 
 
 def test_a_forecast_gets_all_arguments(monkeypatch):
