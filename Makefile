@@ -49,7 +49,7 @@ SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
 
-.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-test torch-test torch-versions oracle-test torch-suite big fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
+.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-test torch-test torch-versions oracle-test torch-suite big many-hosts fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train
@@ -91,8 +91,9 @@ docs: $(VENV)/docs-$(MPI)  ## the documentation, into build/docs; warnings are e
 slurm-test: $(VENV)/dev-$(MPI)  ## only the tests on a real Slurm, which is started for them (root, Debian's Slurm)
 	pytest tests/submit/test_slurm.py
 
-slurm-scripts: $(VENV)/run-$(MPI)  ## regenerate slurm/*.sbatch after a change of hpcai/submit/script.py
+slurm-scripts: $(VENV)/run-$(MPI)  ## regenerate slurm/*.sbatch and train.pbs after a change of hpcai/submit/script.py
 	for name in train serve bench; do python -m hpcai.submit.script $$name > slurm/$$name.sbatch || exit 1; done
+	python -m hpcai.submit.script train.pbs > slurm/train.pbs
 
 dist:  ## sdist and wheels into dist/, each tried in an empty environment (PYTHONS="python3.12 ..."; default: all installed)
 	$(PYTHON) -m tests.dist $(PYTHONS)
@@ -148,6 +149,9 @@ torch-suite: $(VENV)/dev-$(MPI)  ## PyTorch's own tests of torch.distributed, on
 
 big: $(VENV)/dev-$(MPI)  ## more than 2**31 elements; needs 20 GiB of memory
 	mpirun -n 2 pytest -m big --timeout 600
+
+many-hosts: $(VENV)/dev-$(MPI)  ## 64 ranks on 8 network namespaces: train, stop, resume on 30, freeze a host (MPI=openmpi, root)
+	RANKS_PER_HOST=8 pytest -rP --timeout 1800 tests/train/test_many_hosts.py tests/comm/watchdog/test_frozen_host.py
 
 fuzz: $(VENV)/dev-$(MPI)  ## random collectives on 1 to 8 ranks, on one node and on several: with cross-memory attach, without it, and by messages alone
 	for pair in $(FUZZ); do for way in HPCAI_REACH=1 HPCAI_REACH=0 HPCAI_NODE=0; do \

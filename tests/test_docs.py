@@ -188,6 +188,10 @@ OTHERS = (
         "launcher",
     ),
     *("max-restarts", "signal-seconds", "site", "cpus-per-rank", "max-parallel"),
+    *("scheduler", "sbatch", "qsub", "select", "queue", "gpus-per-rank"),
+    # hpcai.bench
+    *("parts", "collectives", "seconds", "forecast"),
+    *("batch-per-rank", "cores-per-rank", "link-gbit", "latency-us", "link-file", "compute-ms", "coding-ms"),
     # hpcai.serve
     *(
         "stall-s",

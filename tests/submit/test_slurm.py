@@ -103,7 +103,7 @@ def short(slurm, tmp_path_factory):
 
     variables = environment(PATH=f"{MPIRUN.parent}:/usr/bin:/bin")
     queue("train", 1, "slurm/train.sbatch", *TINY, "--steps", "10", "--run-dir", "{run}", cwd=ROOT, env=variables)
-    queue("bench", 1, "slurm/bench.sbatch", "-e", "4", "-n", "1", "-w", "0", cwd=ROOT, env=variables)
+    queue("bench", 1, "slurm/bench.sbatch", "-e", "4", "-n", "1", "--parts", "collectives", cwd=ROOT, env=variables)
     for launch in WRONG:
         line = f"{launch} {sys.executable} -m hpcai.train --steps 1 --run-dir {{run}}"
         queue(launch, 2, f"--wrap={line}", env=environment())

@@ -178,7 +178,7 @@ def _remove_unused(created: list[Path]) -> None:
 
 def patience() -> float:
     """Return how many seconds a run waits for a folder here."""
-    return PATIENCE_IN_JOB_S if "SLURM_JOB_ID" in os.environ else PATIENCE_S
+    return PATIENCE_IN_JOB_S if "SLURM_JOB_ID" in os.environ or "PBS_JOBID" in os.environ else PATIENCE_S
 
 
 def token_of(folder: Path) -> str:
@@ -223,7 +223,7 @@ def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
 
 def _write(handle: int, token: str) -> None:
     """Write the identity of the lock's holder into the file, for other runs to read."""
-    job = os.environ.get("SLURM_ARRAY_JOB_ID", os.environ.get("SLURM_JOB_ID", ""))
+    job = os.environ.get("SLURM_ARRAY_JOB_ID") or os.environ.get("SLURM_JOB_ID") or os.environ.get("PBS_JOBID", "")
     task = os.environ.get("SLURM_ARRAY_TASK_ID", "")
     since = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     holder = {"host": socket.gethostname(), "pid": os.getpid(), "job": f"{job}_{task}" if task else job, "since": since}
