@@ -41,7 +41,7 @@ class Received(threads._Receive):
 class LateTransport(threads.ThreadTransport):
     def send(self, x, to, lane=0):
         sent = Sent(self, x)
-        self.group.mail[self.rank, to, lane].put(sent)
+        self.group.mailbox(self.rank, to, lane).messages.put(sent)
         return sent
 
     def receive(self, x, source, lane=0):
@@ -54,6 +54,6 @@ class LateTransport(threads.ThreadTransport):
                 raise RankFailed("another rank failed")
             looks += 1
             time.sleep(0)
-            for (_, to, _), started in self.group.started.items() if looks % PATIENT == 0 else ():
+            for (_, to, _), (_, started) in self.group._mailboxes.copy().items() if looks % PATIENT == 0 else ():
                 if to == self.rank and started:
                     threads._Receive.done(started[0])

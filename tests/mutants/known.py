@@ -120,7 +120,7 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
             before.replace("-1", "-2"),
         ): "any negative number is no descriptor"
         for before in (
-            "handle = _tried(lambda: os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600)) if transport.rank == 0 else -1",
+            "handle = _tried(create) if rank == 0 else -1",
             'handle, name = -1, ""',
             "return -1",
         )

@@ -453,6 +453,7 @@ def test_hpcai_finalizes_mpi_unless_the_program_imported_mpi4py_first(monkeypatc
     registered, finalized, state = [], [], SimpleNamespace(up=not ours, down=False)
     MPI = SimpleNamespace(
         Init_thread=lambda: setattr(state, "up", True),
+        Get_library_version=FAKE.Get_library_version,
         Finalize=lambda: finalized.append(True),
         Is_initialized=lambda: state.up,
         Is_finalized=lambda: state.down,
