@@ -85,6 +85,7 @@ def _doubling(builder: Builder, rail: Rail, chunks: Sequence[Span], itemsize: in
             incoming = []
         arrivals = [Arrival(segment) for segment in incoming]
         stream(builder, rail.peer(-held), outgoing, rail.peer(held), arrivals, builder.pacing.depth)
+        builder.wait_for_all()  # else parts of later, longer rounds take the link from the messages that others wait for
 
 
 def _messages(chunks: Sequence[Span], first: int, count: int, cut: Callable[[Span], list[Span]]) -> list[Span]:

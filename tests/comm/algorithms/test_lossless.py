@@ -9,6 +9,7 @@ import pytest
 
 from hpcai.comm import background, cost_model, links, threads
 from hpcai.comm.algorithms import lossless, lossless_choice
+from hpcai.comm.executors.python import LANE
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
@@ -122,7 +123,9 @@ def test_arrays_on_a_device_are_coded_on_their_way_through_the_hosts(short, monk
 def test_fewer_bytes_are_sent(size, dtype, least, monkeypatch):
     sent = []
     send = ThreadTransport.send
-    monkeypatch.setattr(ThreadTransport, "send", lambda self, x, *more: sent.append(x.nbytes) or send(self, x, *more))
+    monkeypatch.setattr(
+        ThreadTransport, "send", lambda self, x, to, lane: sent.append(x.nbytes * (lane == LANE)) or send(self, x, to, lane)
+    )
     monkeypatch.setenv("HPCAI_NODE", "0")
     totals = []
     for setting in "01":
