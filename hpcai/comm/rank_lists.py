@@ -16,7 +16,7 @@ from hpcai.core.xp import Array
 Key = TypeVar("Key", bound=Hashable)
 
 
-def single(rank: int) -> range:
+def single(rank: int) -> Sequence[int]:
     """Return the list of one rank."""
     return range(rank, rank + 1)
 
