@@ -13,7 +13,7 @@ import itertools
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from hpcai.comm.algorithms.schedule import Builder, Call, Pieces, Rail, Slots, Span, ceil_div, split
+from hpcai.comm.algorithms.schedule import Builder, Call, ChunkPieces, Rail, Slots, Span, ceil_div, split
 from hpcai.comm.layout import NodeLayout
 
 BYTES_PER_PEER = 1 << 20
@@ -174,7 +174,7 @@ class ChunkTable:
     of_node: other scratch memory, for the cells of this node in a row.
     """
 
-    def __init__(self, builder: Builder, place: Place, pieces: Pieces, itemsize: int):
+    def __init__(self, builder: Builder, place: Place, pieces: ChunkPieces, itemsize: int):
         """itemsize: of the elements in the table."""
         self.pieces = pieces
         self._place = place
@@ -213,5 +213,5 @@ def _tables(builder: Builder, place: Place, call: Call) -> Iterator[ChunkTable]:
     longest_chunk = ceil_div(call.length, size)
     step = max(1, BLOCK_BYTES // call.fold_itemsize // size)
     for offset in range(0, longest_chunk, step):
-        pieces = Pieces(call.array, call.itemsize, size, range(size), offset, min(step, longest_chunk - offset))
+        pieces = ChunkPieces(call.array, call.itemsize, size, range(size), offset, min(step, longest_chunk - offset))
         yield ChunkTable(builder, place, pieces, call.fold_itemsize)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from hpcai.comm.algorithms.hierarchical import Place
-from hpcai.comm.algorithms.schedule import CACHE_LINE, DIGEST, Builder, Call, Pieces, Slots, Span, ceil_div, split
+from hpcai.comm.algorithms.schedule import CACHE_LINE, DIGEST, Builder, Call, ChunkPieces, Slots, Span, ceil_div, split
 
 SHORT_BYTES = 256 << 10
 """The most bytes that a message of the opening has besides the digest."""
@@ -114,7 +114,7 @@ def allgather(builder: Builder, place: Place, call: Call) -> None:
     size = place.layout.size
     longest = ceil_div(call.length, size)
     own = call.array.elements(split(call.length, size, place.rank), call.itemsize)
-    chunks = Pieces(call.array, call.itemsize, size, range(size), 0, longest)
+    chunks = ChunkPieces(call.array, call.itemsize, size, range(size), 0, longest)
     for ranks, gathered in zip(place.layout.nodes, _gather(builder, place, own, longest * call.itemsize), strict=True):
         builder.pack_ranks(ranks, chunks, Slots(gathered, call.itemsize, longest, longest), unpacks=True)
 
@@ -123,7 +123,7 @@ def alltoall(builder: Builder, place: Place, call: Call) -> None:
     """Add a whole all-to-all: every rank gets all arrays, and takes its rows."""
     size = place.layout.size
     row_bytes = call.array.nbytes // size
-    rows = Pieces(call.array, 1, size, range(size), 0, row_bytes)
+    rows = ChunkPieces(call.array, 1, size, range(size), 0, row_bytes)
     for ranks, gathered in zip(place.layout.nodes, _gather(builder, place, call.array, call.array.nbytes), strict=True):
         from_own_row = gathered._replace(start=gathered.start + place.rank * row_bytes)
         builder.pack_ranks(ranks, rows, Slots(from_own_row, 1, row_bytes, pitch=call.array.nbytes), unpacks=True)

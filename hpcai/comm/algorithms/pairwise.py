@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from hpcai.comm.algorithms.hierarchical import BLOCK_BYTES, Place
 from hpcai.comm.algorithms.ring import Arrival, stream
-from hpcai.comm.algorithms.schedule import MAX_IN_FLIGHT, Builder, Call, Pieces, Rail, Slots, Span
+from hpcai.comm.algorithms.schedule import MAX_IN_FLIGHT, Builder, Call, ChunkPieces, Rail, Slots, Span
 
 
 def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
@@ -26,7 +26,7 @@ def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
     row_bytes = call.array.nbytes // size
     width = min(row_bytes, max(1, BLOCK_BYTES // 4 // size))  # a block lies in scratch memory three times
     for start in range(0, row_bytes, width):
-        rows = Pieces(call.array, 1, size, range(size), start, min(width, row_bytes - start))
+        rows = ChunkPieces(call.array, 1, size, range(size), start, min(width, row_bytes - start))
         _by_node(builder, place, rows, bundled)
 
 
@@ -49,7 +49,7 @@ def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
             builder.copy(swaps[due][1], landing(due))
 
 
-def _by_node(builder: Builder, place: Place, rows: Pieces, bundled: bool) -> None:
+def _by_node(builder: Builder, place: Place, rows: ChunkPieces, bundled: bool) -> None:
     nodes = place.layout.nodes
     width = rows.length
     messages, outgoing = _collect(builder, place, rows)
@@ -66,7 +66,7 @@ def _by_node(builder: Builder, place: Place, rows: Pieces, bundled: bool) -> Non
         builder.pack_ranks(ranks, rows, Slots(message, 1, width, width), unpacks=True)
 
 
-def _collect(builder: Builder, place: Place, rows: Pieces) -> tuple[Span, dict[int, Span]]:
+def _collect(builder: Builder, place: Place, rows: ChunkPieces) -> tuple[Span, dict[int, Span]]:
     """Make the message for each rank that this rank serves: the rows for it from all ranks of this node.
 
     The ranks of each node form groups, in which local rank i serves member i. The table has a row for each local rank and a
@@ -87,7 +87,7 @@ def _collect(builder: Builder, place: Place, rows: Pieces) -> tuple[Span, dict[i
     outgoing = {}
     for column, (group, message) in enumerate(zip(groups, messages.cut(len(groups), 1), strict=True)):
         if place.local_rank < len(group):
-            builder.pack(Pieces(table, 1, size, range(size), column * width, width), Slots(message, 1, width, width))
+            builder.pack(ChunkPieces(table, 1, size, range(size), column * width, width), Slots(message, 1, width, width))
             outgoing[group[place.local_rank]] = message
     return messages, outgoing
 
@@ -111,8 +111,8 @@ def _bundled(builder: Builder, rail: Rail, by_distance: Span) -> list[Span]:
         moving = Slots(by_distance._replace(start=by_distance.start + hop * width), width, cell_length=hop, pitch=2 * hop)
         sent = builder.scratch("sent", by_distance.nbytes).at(0, count * width)
         received = builder.scratch("received", by_distance.nbytes).at(0, sent.nbytes)
-        builder.pack(Pieces(sent, width, 1, range(1), 0, count), moving, unpacks=True)
+        builder.pack(ChunkPieces(sent, width, 1, range(1), 0, count), moving, unpacks=True)
         arrivals = [Arrival(segment) for segment in builder.segments(received)]
         stream(builder, rail.peer(hop), builder.segments(sent), rail.peer(-hop), arrivals, builder.pacing.depth)
-        builder.pack(Pieces(received, width, 1, range(1), 0, count), moving)
+        builder.pack(ChunkPieces(received, width, 1, range(1), 0, count), moving)
     return [by_distance.at((rail.position - position) % rail.size * width, width) for position in range(rail.size)]

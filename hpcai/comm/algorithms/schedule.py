@@ -103,7 +103,7 @@ class Copy(NamedTuple):
         return self.out.nbytes
 
 
-class Pieces(NamedTuple):
+class ChunkPieces(NamedTuple):
     """A piece of each of several chunks, by rule. The elements of `whole` are cut into `parts` chunks, as by `split`.
 
     chunks: the numbers of those that have a piece.
@@ -119,7 +119,7 @@ class Pieces(NamedTuple):
 
 
 class Slots(NamedTuple):
-    """Room for `Pieces`: a slot for each, as long as a whole piece. The slots, one after the other, are cut into cells.
+    """Room for `ChunkPieces`: a slot for each, as long as a whole piece. The slots, one after the other, are cut into cells.
 
     span: begins with the first cell, and includes the last.
     itemsize: of the pieces, or 4 if their 16-bit floats are widened.
@@ -137,7 +137,7 @@ class Slots(NamedTuple):
 class Pack(NamedTuple):
     """Copy pieces into their slots, or back if `unpacks`. One step serves all ranks of a node, however many they are."""
 
-    pieces: Pieces
+    pieces: ChunkPieces
     slots: Slots
     unpacks: bool
 
@@ -314,14 +314,14 @@ class Builder:
             self._before_writing(out)
             self._steps.append(Copy(out, source))
 
-    def pack(self, pieces: Pieces, slots: Slots, unpacks: bool = False) -> None:
+    def pack(self, pieces: ChunkPieces, slots: Slots, unpacks: bool = False) -> None:
         """Add a `Pack`."""
         if pieces.chunks and pieces.length:
             self._before_reading(slots.span if unpacks else pieces.whole)
             self._before_writing(pieces.whole if unpacks else slots.span)
             self._steps.append(Pack(pieces, slots, unpacks))
 
-    def pack_ranks(self, ranks: Sequence[int], pieces: Pieces, slots: Slots, unpacks: bool = False) -> None:
+    def pack_ranks(self, ranks: Sequence[int], pieces: ChunkPieces, slots: Slots, unpacks: bool = False) -> None:
         """Add the `Pack`s for the chunks of a list of ranks, which replaces `pieces.chunks`."""
         for index, run in rank_lists.runs(ranks):
             self.pack(pieces._replace(chunks=run), slots._replace(first=slots.first + index), unpacks)

@@ -12,7 +12,7 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Transport
 
 
-class Split(NamedTuple):
+class SplitOutcome(NamedTuple):
     """The outcome of a split.
 
     members: the ranks of this rank's color, ordered by (key, rank); empty if it has no color.
@@ -31,7 +31,7 @@ def find_layout(transport: Transport) -> NodeLayout:
     return NodeLayout.of_nodes(transport.allreduce_object(own, rank_lists.merged).values())
 
 
-def find_split(transport: Transport, color: int | None, key: int) -> Split:
+def find_split(transport: Transport, color: int | None, key: int) -> SplitOutcome:
     """Return this rank's group. Collective."""
     own = {}
     if color is not None:
@@ -39,10 +39,10 @@ def find_split(transport: Transport, color: int | None, key: int) -> Split:
     lists = transport.allreduce_object(own, rank_lists.merged)
     largest = max(map(len, lists.values()), default=0)
     if color is None:
-        return Split((), largest)
+        return SplitOutcome((), largest)
     ranks = lists["ranks", color]
     keys = lists["keys", color]
     if isinstance(keys, range) and keys.step > 0:
-        return Split(ranks, largest)
+        return SplitOutcome(ranks, largest)
     order = np.argsort(rank_lists.as_array(keys), kind="stable")
-    return Split(rank_lists.compact(rank_lists.as_array(ranks)[order]), largest)
+    return SplitOutcome(rank_lists.compact(rank_lists.as_array(ranks)[order]), largest)

@@ -47,7 +47,7 @@ class World:
             release()
 
 
-class Mailbox(NamedTuple):
+class LaneMailbox(NamedTuple):
     """The messages from one rank to another in one lane, and the receives that wait for them."""
 
     messages: queue.SimpleQueue
@@ -59,7 +59,7 @@ class ThreadGroup:
 
     def __init__(self, size: int, world: World, ranks: Sequence[int] = ()):
         self.size, self.world, self.ranks = size, world, ranks or range(size)
-        self._mailboxes: dict[tuple[int, int, int], Mailbox] = {}
+        self._mailboxes: dict[tuple[int, int, int], LaneMailbox] = {}
         self.barrier = threading.Barrier(size)
         world.on_failure(self.barrier.abort)
         self.awaited: list[int | None] = [None] * size  # whose message each rank waits for
@@ -68,10 +68,10 @@ class ThreadGroup:
         self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}  # for which members are still to arrive
         self.arrivals = 0
 
-    def mailbox(self, source: int, to: int, lane: int) -> Mailbox:
+    def mailbox(self, source: int, to: int, lane: int) -> LaneMailbox:
         """Return the mailbox of a pair and lane. It is made at its first use, since most pairs exchange nothing."""
         key = source, to, lane
-        return self._mailboxes.get(key) or self._mailboxes.setdefault(key, Mailbox(queue.SimpleQueue(), []))
+        return self._mailboxes.get(key) or self._mailboxes.setdefault(key, LaneMailbox(queue.SimpleQueue(), []))
 
 
 class _Sent:

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.comm import checks
 from hpcai.comm.algorithms import table
-from hpcai.comm.algorithms.schedule import ARRAY, Call, Pack, Pieces, Slots, Span, ceil_div
+from hpcai.comm.algorithms.schedule import ARRAY, Call, ChunkPieces, Pack, Slots, Span, ceil_div
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.layout import NodeLayout
 from hpcai.core.xp import FOLD_CODES
@@ -21,7 +21,9 @@ def random_pack(draw):
     parts = draw.randint(1, 9)
     count = draw.randint(1, 60)
     chunks = range(draw.randrange(parts), parts, draw.randint(1, 3))
-    pieces = Pieces(Span(ARRAY, 8, 8 + 2 * count), 2, parts, chunks, draw.randrange(ceil_div(count, parts)), draw.randint(1, 9))
+    pieces = ChunkPieces(
+        Span(ARRAY, 8, 8 + 2 * count), 2, parts, chunks, draw.randrange(ceil_div(count, parts)), draw.randint(1, 9)
+    )
     cell_length = draw.randint(1, 12)
     slots = Slots(ROOM, draw.choice([2, 4]), cell_length, cell_length + draw.randint(0, 3), draw.randint(0, 2))
     return Pack(pieces, slots, unpacks=draw.random() < 0.5)

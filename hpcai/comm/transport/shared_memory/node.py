@@ -28,6 +28,7 @@ from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import barriers, mapping, staging
 from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.comm.watchdog import timeouts
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankFailed, StallError
 from hpcai.ops import native
@@ -242,7 +243,7 @@ def attach(transport: Transport) -> Node | None:
     if transport.size > MOST_RANKS:
         if transport.rank == 0:
             obstacle = mapping.Obstacle(f"the limit is {MOST_RANKS}", "start fewer ranks on a node")
-            mapping.warn(f"{transport.size} ranks cannot share memory", obstacle)
+            mapping.warn(f"{counted(transport.size, 'rank')} cannot share memory", obstacle)
         return None
     slots = transport.shared(native.slot_bytes())
     return None if slots is None else Node(transport, slots)

@@ -454,6 +454,7 @@ def test_hpcai_finalizes_mpi_unless_the_program_imported_mpi4py_first(monkeypatc
     MPI = SimpleNamespace(
         Init_thread=lambda: setattr(state, "up", True),
         Get_library_version=FAKE.Get_library_version,
+        get_vendor=lambda: ("MPICH", (5, 0)),
         Finalize=lambda: finalized.append(True),
         Is_initialized=lambda: state.up,
         Is_finalized=lambda: state.down,
