@@ -17,7 +17,7 @@ from tests.submit.slurm_cluster import Cluster, refused
 
 pytestmark = [pytest.mark.slow, needs_mpirun]
 
-MAX_SHARED_CALLS = 200
+MAX_SHARED_CALLS = 150
 """Python reads its own files and its first modules before it reaches the copy."""
 
 COPIES = f"/dev/shm/hpcai-{os.geteuid()}/environments"
