@@ -23,6 +23,9 @@ KEEP_S = 24 * 3600
 
 PACK_WAIT_S = 1800.0
 
+WRITE_BYTES = 4 << 20
+"""A shared file system is fast only for large writes."""
+
 
 def find_or_pack(installation: Installation, listed: list[StagedFile]) -> Path:
     """Return the archive of these entries. Raises: OSError; DataError if the environment changes while it is packed."""
@@ -51,7 +54,7 @@ def _remove_old(folder: Path) -> None:
 
 def _pack(listed: list[StagedFile], path: Path) -> None:
     sizes = {entry.name: entry.size if entry.source or entry.text else None for entry in listed if not entry.is_bytecode}
-    with tarfile.open(path, "w", copybufsize=1 << 20) as archive:
+    with open(path, "wb", buffering=WRITE_BYTES) as file, tarfile.open(fileobj=file, mode="w") as archive:
         for entry in (*listed, StagedFile(SIZES, text=json.dumps(sizes))):
             _add(archive, entry)
 

@@ -75,7 +75,7 @@ def this_installation() -> Installation:
 def entries(installation: Installation) -> list[StagedFile]:
     """Return all that the copy has. Cost: one file call for each file."""
     prefix = installation.prefix
-    found = []
+    found: list[StagedFile] = []
     for path in sorted(prefix.iterdir()):
         if path.name in COPIED_FROM_PREFIX:
             found += _tree(path, f"env/{path.name}", top=prefix)

@@ -32,7 +32,7 @@ def activate(moved: dict[str, str], checkout: str | None) -> None:
     """
     sys.path[:] = [os.path.join(ROOT, moved[entry]) if entry in moved else entry for entry in sys.path]
     if checkout:
-        sys.meta_path.insert(0, StagedCheckout(os.path.join(ROOT, checkout)))
+        sys.meta_path.insert(0, StagedCheckout(os.path.join(ROOT, checkout)))  # type: ignore[arg-type]
 
     import fcntl
 
