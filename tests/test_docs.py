@@ -192,6 +192,7 @@ OTHERS = (
     # hpcai.bench
     *("parts", "collectives", "seconds", "forecast"),
     *("batch-per-rank", "cores-per-rank", "link-gbit", "latency-us", "link-file", "compute-ms", "coding-ms"),
+    *("force-reinstall", "no-binary", "no-cache-dir", "mpi-lib-version", "system-site-packages"),  # pip, mpi4py and venv
     # hpcai.serve
     *(
         "stall-s",
@@ -296,7 +297,7 @@ def test_collectives_send_what_their_page_says(nodes, per_node, monkeypatch, cle
     size, nbytes, sent = nodes * per_node, 3 << 20, []
 
     def send(transport, x, to, lane=0, plain=ThreadTransport.send):
-        sent.append((transport.rank // per_node, x.nbytes))
+        sent.append((transport.rank // per_node, x.nbytes if lane == 0 else 0))  # other lanes make the communicator
         return plain(transport, x, to, lane)
 
     monkeypatch.setattr(ThreadTransport, "send", send)

@@ -124,7 +124,7 @@ def test_a_run_is_followed_to_its_end(slurm, short, tmp_path):
     assert slurm.state(run.job) == "COMPLETED"
 
 
-@pytest.mark.parametrize("script, words", [("train", "ranks          2"), ("bench", "MPI_Allreduce")])
+@pytest.mark.parametrize("script, words", [("train", "ranks          2"), ("bench", "busbw")])
 def test_the_scripts_by_hand_choose_the_launcher(slurm, short, script, words):
     assert slurm.ends(short[script].job) == "COMPLETED", short[script].log.read_text()
     assert words in short[script].log.read_text()
