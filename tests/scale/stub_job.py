@@ -37,6 +37,8 @@ from hpcai.ops import native
 
 MAX_ARRAY_BYTES = 1 << 26
 
+DIGEST_BYTES = schedule.DIGEST.nbytes
+
 Recording = dict[tuple[int, int], list[bytes]]
 """Broadcasts in order, by the size and the stride of their group. Rank 0's node and rail stand for all nodes and rails."""
 
@@ -127,8 +129,8 @@ class StubJob:
     def _isend(self, data: int, nbytes: int, datatype: int, peer: int, tag: int, comm: int, request: int) -> int:
         self.traffic.count(self.groups[comm][peer], nbytes)
         source, inbox, room = self._last_receive
-        if source == peer and min(room, nbytes) >= schedule.DIGEST.nbytes:  # in an opening, the peer makes the same call
-            ctypes.memmove(inbox, data, schedule.DIGEST.nbytes)
+        if source == peer and min(room, nbytes) >= DIGEST_BYTES:  # in an opening, the peer makes the same call
+            ctypes.memmove(inbox, data, DIGEST_BYTES)
         self._last_receive = (-1, 0, 0)
         return 0
 

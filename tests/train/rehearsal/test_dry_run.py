@@ -187,7 +187,7 @@ def test_an_error_while_listing_layers_is_raised_on_all_ranks(tmp_path, monkeypa
     def broken(model, dataset):
         raise UsageError("broken")
 
-    monkeypatch.setattr(dry_run, "_layers", broken)
+    monkeypatch.setattr(dry_run, "layer_summaries", broken)
     errors = []
 
     def program(comm):
@@ -226,7 +226,7 @@ def test_a_prediction_above_the_free_memory_is_printed_and_nothing_is_allocated(
     tmp_path, monkeypatch, capsys, ranks, free, flags, uses, error
 ):
     monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.MemoryPool("node n", "n", ranks * free)])
-    for name in ("new_replica", "train_step", *["_layers"] * (not flags)):
+    for name in ("new_replica", "train_step", *["layer_summaries"] * (not flags)):
         monkeypatch.setattr(dry_run, name, None)
     with pytest.raises(UsageError, match=error):
         rehearse(ranks, options(tmp_path, "--dry-run", *flags.split()))
