@@ -175,6 +175,7 @@ def _cost_of(job: StubJob, data: Any, options: dict[str, Any]) -> RankCost:
     with job.running() as make_world, meter.counting():
         trained = api.fit("mlp", data, make_world(), **options)
     assert (trained.summary["ranks"], trained.summary["steps"]) == (job.ranks, STEPS_PER_EPOCH)
+    assert len(trained.comm.layout.nodes) == job.ranks // job.per_node
     traffic = job.traffic
     return RankCost(
         phases=meter.phases,

@@ -5,7 +5,8 @@ and MPI_Test, which count and complete at once. Afterwards the array gets the va
 this rank gave. What only rank 0 knows is recorded in a job as rank 0, and played back in jobs as other ranks.
 
 Left out: the node's shared memory (its steps are dropped from the schedules, and it opens no descriptors), MPI's own memory and
-collectives, the watchdog, and the trial of the links. Only powers of two and data parallelism work.
+collectives, the watchdog, the trial of the links, and the messages that find a layout or a split.
+Only powers of two and data parallelism work.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from hpcai.comm import communicator, objects
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.executors.native import NativeExecutor
-from hpcai.comm.transport import tree
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.transport import splitting, tree
 from hpcai.comm.transport.mpi import abi, library
 from hpcai.comm.transport.mpi.transport import Family, MpiTransport
 from hpcai.comm.transport.shared_memory import node
@@ -107,6 +109,7 @@ class StubJob:
             (abi, "functions", lambda MPI: addresses),
             (abi, "handle_bytes", lambda MPI: ctypes.sizeof(_INT)),
             (node, "attach", lambda transport: _StubNode(transport.size) if transport.size > 1 else None),
+            (splitting, "find_layout", self._find_layout),
             (tree, "reduce_bytes", self._reduce_bytes),
             (tree, "broadcast_bytes", self._broadcast_bytes),
             (objects, "allgather", lambda transport, collective, raw: self.allgather_objects(transport, raw)),
@@ -193,6 +196,11 @@ class StubJob:
         self._played[group] += 1
         return self._recording[group][self._played[group] - 1]
 
+    def _find_layout(self, transport: Any) -> NodeLayout:
+        on_node = max(1, self.per_node // transport.ranks.step)
+        starts = range(0, transport.size, on_node)
+        return NodeLayout.of_nodes([range(start, min(start + on_node, transport.size)) for start in starts])
+
     def _split_levels(self, split_levels: Callable[..., Any], comm: Communicator) -> Any:
         rail = range(self.rank % self.per_node, self.ranks, self.per_node)
         self.next_splits = [self.own_node, rail]
@@ -250,10 +258,6 @@ def _as_if_all_gave(x: Array, kind: str, op: str, rank: int, size: int) -> None:
         rows[rank] = own
 
 
-class _NodeColor(int):
-    """The one value that differs between the ranks of an exchange."""
-
-
 class _StubTransport(MpiTransport):
     """Some ranks of a `StubJob`, without MPI."""
 
@@ -265,11 +269,10 @@ class _StubTransport(MpiTransport):
         self._job = job
 
     def node_color(self) -> int:
-        return _NodeColor()
+        return self._job.own_node.start
 
     def exchange(self, value: Any) -> list[Any]:
-        values = self._job.allgather_objects(self, pickle.dumps(value))
-        return [rank // self._job.per_node for rank in self.ranks] if isinstance(value, _NodeColor) else values
+        return self._job.allgather_objects(self, pickle.dumps(value))
 
     def agree(self, key: Sequence[int]) -> bool:
         return True

@@ -15,17 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not native.is_native(), reaso
 
 MANY = 16_384
 
-MAY_GATHER_OBJECTS = {
-    "hpcai.comm.communicator",
-    "hpcai.comm.cost_model",
-    "hpcai.comm.links",
-    "hpcai.data.arrays",
-    "hpcai.train.checkpoints.resume",
-    "hpcai.train.checkpoints.saving",
-}
-"""The modules that all-gather Python objects among all ranks in a run. Take a vote instead of adding one (hpcai/comm/votes.py)."""
-
-OUTSIDE_THE_TRAINER = ("comm", "data", "checkpoint")
+OUTSIDE_THE_TRAINER = ("comm", "data")
 
 
 @functools.cache
@@ -51,7 +41,7 @@ def test_a_rank_among_16384_pays_little_more_than_among_16(training, per_node):
         assert 0 < step.messages <= 8 * rounds + nodes * (training == "int8")
         assert cost.descriptors == before.descriptors
         assert of_trainer(cost.kept_bytes) < 1.5 * of_trainer(before.kept_bytes)
-        assert set(cost.object_gathers) <= MAY_GATHER_OBJECTS
+        assert not cost.object_gathers, "take a vote instead (hpcai/comm/votes.py)"
         if training != "int8":  # its rows grow with the part of the array that a rail encodes
             assert step.peak_bytes < 2 * before.phases["step"].peak_bytes
         for name, phase in cost.phases.items():
@@ -82,4 +72,4 @@ def test_a_new_all_gather_of_objects_is_found(function):
 
     with wrapping(loop, function, with_gather):
         cost = costs.measure(16, 8, {"hidden": (4,)})[0]
-    assert set(cost.object_gathers) - MAY_GATHER_OBJECTS == {__name__}
+    assert set(cost.object_gathers) == {__name__}

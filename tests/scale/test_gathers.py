@@ -19,7 +19,7 @@ ALLOWED = {
     ("strategies/parameter_server/asynchronous.py", "_hand_over"): "--elastic has a limit of ranks",
 }
 
-NOT_YET_MENDED = ("train/checkpoints/", "train/builders/base_model.py", "train/setup/data.py", "strategies/sharded.py")
+NOT_YET_MENDED = ("strategies/sharded.py",)
 
 
 def gathering_functions(source):
