@@ -148,9 +148,9 @@ class StepRehearsal:
         if self._speed.computing_s is not None:
             trace = _with_computing(trace, self._speed.computing_s, self.replica)
         if self._speed.coding_s is not None:
-            trace = _with_coding(trace, self._speed.coding_s)
+            trace = with_coding(trace, self._speed.coding_s)
         elif self._speed.computing_s is not None and not is_coding_timed:
-            trace = _with_coding(trace, 0.0)
+            trace = with_coding(trace, 0.0)
         return trace
 
     def _batch(self, comm: Communicator) -> tuple[Array, Array]:
@@ -277,7 +277,7 @@ def _with_computing(trace: StepTrace, computing_s: float, replica: Replica) -> S
     return trace._replace(computing_s=computing_s, backward_end_s=computing_s, early=tuple(early))
 
 
-def _with_coding(trace: StepTrace, coding_s: float) -> StepTrace:
+def with_coding(trace: StepTrace, coding_s: float) -> StepTrace:
     """Return the trace with this time of coding, which the buckets share as they shared the measured time."""
     if not trace.early:
         return trace._replace(coding_s=coding_s)

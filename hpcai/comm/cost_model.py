@@ -19,7 +19,7 @@ import numpy as np
 
 from hpcai.comm import tuning_cache
 from hpcai.comm.algorithms import counter, opening, table
-from hpcai.comm.algorithms.schedule import Call, Pacing, ceil_div
+from hpcai.comm.algorithms.schedule import FABRIC, Call, Pacing, ceil_div
 from hpcai.comm.algorithms.table import SHORT, WorldShape
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Transport, is_encrypted
@@ -30,7 +30,9 @@ FILE = "collectives"
 """The file of the cache with the constants."""
 
 RING_LATENCIES = 4
-"""The ring is chosen once a node's bytes of one step take so many latencies. It uses only the links between neighbors."""
+"""The ring is chosen once a node's bytes of one step take so many latencies. It uses only the links between neighbors, so it
+may take longer than the halving by one part in so many.
+"""
 
 IN_PLACE_LAPS = 0.25
 """What the opening saves a collective of one lap. That lap would move a part of the array in place, so the copies weigh more."""
@@ -109,9 +111,30 @@ def _own_choice(call: Call, shape: WorldShape, constants: Constants) -> str:
     if call.kind == "alltoall":  # in bundles a byte crosses log2(N) / 2 links, and all ranks of a node send
         extra_s = node_step_s * shape.rails * (math.log2(shape.nodes) / 2 - 1)
         return "halving_doubling" if 0 < extra_s < constants.message_s / RING_LATENCIES else "hierarchical"
-    if shape.nodes <= 3 or node_step_s >= RING_LATENCIES * constants.message_s:  # up to 3 nodes the ring has no more rounds
+    if shape.nodes <= 3:  # the ring has no more rounds
         return "hierarchical"
-    return "halving_doubling"
+    if node_step_s < RING_LATENCIES * constants.message_s or _ring_waits_for_folds(call, shape, constants):
+        return "halving_doubling"
+    return "hierarchical"
+
+
+def _ring_waits_for_folds(call: Call, shape: WorldShape, constants: Constants) -> bool:
+    """Return whether its folds make the ring too slow.
+
+    If a chunk is a single segment, the link rests during each fold. In the halving it rests only for the last segment of a round.
+    A reduce-scatter is judged as an all-reduce, so that both fold in the same order.
+    """
+    chunk_bytes = call.length * call.fold_itemsize / (shape.rails * shape.nodes)
+    if call.kind not in ("allreduce", "reduce_scatter") or chunk_bytes > FABRIC.segment_bytes:
+        return False
+    rounds = math.ceil(math.log2(shape.nodes))
+    steps = shape.nodes - 1
+    folded_bytes = steps * chunk_bytes
+    network_s = 2 * shape.rails * folded_bytes * constants.network_byte_s
+    ring_s = network_s + 2 * steps * constants.message_s + folded_bytes * constants.fold_byte_s
+    waited_bytes = min(folded_bytes, rounds * FABRIC.segment_bytes)
+    halving_s = network_s + 2 * rounds * constants.message_s + waited_bytes * constants.fold_byte_s
+    return ring_s > (1 + 1 / RING_LATENCIES) * halving_s
 
 
 def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:

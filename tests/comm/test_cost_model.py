@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import cost_model, threads, tuning_cache
+from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
 from hpcai.comm.cost_model import Constants
 
@@ -42,7 +43,7 @@ TERMS = [
     ("short", SHAPE, [2, 16 + 3200, 4 * 1600, 2, 8 + 3 * 1600, 0, 0]),
     ("mpi", SHAPE, [0, 0, 0, 0, 0, 1, 1600]),
     ("ring", WorldShape(5, 1, 5), [3 + 8, 24 + 2560, 1280, 0, 0, 0, 0]),
-    ("halving_doubling", WorldShape(5, 1, 5), [3 + 5, 24 + 2560, 1280, 0, 0, 0, 0]),  # two rounds overlap
+    ("halving_doubling", WorldShape(5, 1, 5), [3 + 6, 24 + 2560, 1280, 0, 0, 0, 0]),
     ("hierarchical", WorldShape(2, 0, 7, 3), [1 + 2, 8 + 1600, 800, 4, 8 + 3200, 0, 0]),
 ]
 
@@ -114,6 +115,29 @@ def test_a_higher_latency_keeps_longer_arrays_in_few_rounds():
         "hierarchical",
         "halving_doubling",
     ]
+
+
+def test_the_ring_is_not_chosen_where_a_fast_link_would_rest_during_its_folds():
+    """On 1,024 nodes the chunks of 512 MiB are single segments. Many rails share the folds, and on a slow link they weigh little."""
+    one_rail = WorldShape(1024, 1, 1024)
+    chosen = [cost_model.choose(mib << 20, one_rail, Constants()) for mib in (160, 512, 513)]
+    assert chosen == ["halving_doubling", "halving_doubling", "hierarchical"]
+    assert cost_model.choose(256 << 20, WorldShape(1024, 16, 16384), Constants()) == "hierarchical"
+    assert cost_model.choose(256 << 20, one_rail, Constants(network_byte_s=1e-9)) == "hierarchical"
+    assert cost_model.choose(4 << 20, WorldShape(8, 1, 8), Constants()) == "hierarchical"
+    by_kind = [cost_model.choose_for(Call(kind, 64 << 20, 4), one_rail, Constants()) for kind in ("reduce_scatter", "allgather")]
+    assert by_kind == ["halving_doubling", "hierarchical"]
+
+
+def test_without_a_job_the_tuning_of_this_machine_with_the_most_nodes_is_taken(tmp_path, monkeypatch):
+    monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
+    assert cost_model.load_nearest() is None
+    elsewhere = "64 ranks, 64 nodes on another processor; some MPI"
+    tuning_cache.write(cost_model.FILE, {elsewhere: Constants(message_s=1.0, library_byte_s=1.0)._asdict()})
+    assert cost_model.load_nearest() == (elsewhere, Constants(message_s=1.0))
+    for nodes in (4, 16):
+        cost_model.save(Constants(message_s=nodes), "some MPI", WorldShape(nodes, 1, nodes))
+    assert cost_model.load_nearest() == (cost_model.key("some MPI", WorldShape(16, 1, 16)), Constants(message_s=16))
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5, 8, 64])
