@@ -62,22 +62,29 @@ def with_teacher(
 ) -> tuple[Model, dict[str, str] | None]:
     """Return the model with the teacher in its loss, and a record of the teacher's checkpoint. Collective.
 
-    Without --teacher, return the unchanged model and None. Each rank holds the whole teacher.
+    Without --teacher, return the unchanged model and None. Rank 0 reads the teacher, and each rank holds all of it.
     Raises: CheckpointError, on all ranks alike.
     """
     if options.teacher is None:
         return student, None
     path = options.teacher
-    checkpoint = comm.on_all(lambda: weights.read(path, older.completed))
-    model = table.rebuild(checkpoint.identity, checkpoint.inputs)
-    flat = to_library(_flat(model, checkpoint.arrays, dtype), xp)
+    read_on_root: list[Array] = []
+
+    def read() -> tuple[dict[str, Any], dict[str, Any], dict[str, str]]:
+        checkpoint = weights.read(path, older.completed)
+        read_on_root.append(_flat(table.rebuild(checkpoint.identity, checkpoint.inputs), checkpoint.arrays, dtype))
+        return checkpoint.identity, checkpoint.inputs, privacy.parent("distil", finding.newest(checkpoint.path))
+
+    identity, inputs, parent = comm.on_root(read)
+    model = table.rebuild(identity, inputs)
+    flat = read_on_root.pop() if comm.rank == 0 else np.empty(model.layout.size, dtype)
+    flat = to_library(comm.broadcast(flat), xp)
     params = models.per_layer(model, flat)
 
     def scores(x: Array) -> Array:
         return models.forward(model, params, models.caches(model), x)
 
     loss = teacher.taught(student.loss, scores, options.temperature, options.teacher_weight)
-    parent = comm.on_root(lambda: privacy.parent("distil", finding.newest(checkpoint.path)))
     return student._replace(loss=loss._replace(teacher=flat)), parent
 
 
