@@ -179,7 +179,8 @@ class StubJob:
             flat[:] = given
             if status != node.DONE:
                 return status
-        if kind == "broadcast" and root == 0 and x.dtype.kind != "f":
+        is_gradient = len(comm.layout.nodes) == 1 and x.dtype.kind == "f"  # too long to record in every step
+        if kind == "broadcast" and root == 0 and not is_gradient:
             raw = flat.view(np.uint8)
             raw[:] = np.frombuffer(self._of_root(comm.transport, raw.tobytes()), np.uint8)
         else:

@@ -94,7 +94,7 @@ class RankStats:
         self.due = perf_counter() + max(INTERVAL_S, spent_s / MAX_OVERHEAD)
         self.energy = energy.sum_over_machines(list(totals.readings.items()))
         free_bytes = self._free_bytes() if comm.rank == 0 else None  # a request to the shared file system
-        values = {"energy": self.energy, "residual": totals.residual, "free_bytes": free_bytes}
+        values: dict[str, Any] = {"energy": self.energy, "residual": totals.residual, "free_bytes": free_bytes}
         if workers > 1 and totals.by_rank:
             values["waited_s"] = [waited_s for _, waited_s in totals.by_rank]
         if workers > 1 and totals.shortest_s > MIN_SPAN_S:
