@@ -12,8 +12,22 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from hpcai.compress.codec import Codec
 from hpcai.core.xp import Array
 from hpcai.ops.blocks import block_count
+
+
+def mark_fields(codec: Codec, field_bytes: Sequence[int]) -> None:
+    """Mark a codec as being of this kind. The mark is no field, since programs unpack codecs.
+
+    field_bytes: what a block has in each field.
+    """
+    vars(codec.put)["field_bytes"] = field_bytes
+
+
+def fields_of(codec: Codec) -> Sequence[int]:
+    """Return what `mark_fields` was given for a codec; empty for other codecs."""
+    return getattr(codec.put, "field_bytes", ())
 
 
 class BlockRows:

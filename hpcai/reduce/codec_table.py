@@ -15,7 +15,8 @@ from hpcai.core.choices import OFF, WHOLE_MODEL, Choice, because
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.ops.blocks import BLOCK
-from hpcai.reduce.combine import MAX_GATHERING, by_gather, by_scatter_of_blocks, by_sum, exact
+from hpcai.reduce.block_rows import mark_fields
+from hpcai.reduce.combine import MAX_GATHERING, by_gather, by_scatter, by_sum, exact
 from hpcai.reduce.integer_sum import integer_sum
 from hpcai.reduce.power_sgd import ArraySpec, power_sgd
 from hpcai.reduce.reducer import Reducer
@@ -27,9 +28,9 @@ MakeReducer = Callable[[str, int, Sequence[ArraySpec], int], Reducer]
 _RATIO = re.compile(r"([0-9]*\.)?[0-9]+(e-?[0-9]{1,3})?")
 
 
-def _cheapest(codec: Codec, ranks: int, field_bytes: Sequence[int] = ()) -> Reducer:
+def _cheapest(codec: Codec, ranks: int) -> Reducer:
     """Return the reducer of a codec with the cheapest collective for the number of ranks. `by_scatter` gathers on two nodes."""
-    return by_gather(codec) if ranks <= MAX_GATHERING else by_scatter_of_blocks(codec, field_bytes)
+    return by_gather(codec) if ranks <= MAX_GATHERING else by_scatter(codec)
 
 
 @dataclass(frozen=True)
@@ -45,7 +46,9 @@ class _PlainCodec:
 
     def __call__(self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
         element_bytes = BLOCK * self.bits // 8
-        return _cheapest(self.codec(), ranks, (4, element_bytes) if self.has_scales else (element_bytes,))
+        codec = self.codec()
+        mark_fields(codec, (4, element_bytes) if self.has_scales else (element_bytes,))
+        return _cheapest(codec, ranks)
 
 
 @dataclass(frozen=True)

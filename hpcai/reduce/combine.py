@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import threading
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -23,7 +23,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
 from hpcai.reduce import by_node
-from hpcai.reduce.block_rows import BlockRows
+from hpcai.reduce.block_rows import BlockRows, fields_of
 from hpcai.reduce.reducer import Reduced, Reducer, State, chunks_of, in_default_float_mode, with_chunks
 
 PART = 1 << 18
@@ -158,14 +158,7 @@ def by_scatter(codec: Codec) -> Reducer:
 
     Source: the two errors of Tang et al., arXiv:1905.05957.
     """
-    return by_scatter_of_blocks(codec, ())
-
-
-def by_scatter_of_blocks(codec: Codec, field_bytes: Sequence[int]) -> Reducer:
-    """Return `by_scatter(codec)`, which codes the short chunks of many ranks in one call. That changes no bit.
-
-    field_bytes: the form of the codec's payloads (see block_rows.py); empty if they have no such form.
-    """
+    field_bytes = fields_of(codec)
 
     def exchange(x: Array, residual: Array, comm: Collectives, state: ScatterState) -> _Exchanged:
         has_short_chunks = comm.size > MAX_CODED_IN_TURN and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK

@@ -302,8 +302,19 @@ class SilentRank:
         yield from pipelined.allgather_in_turn(self, arrays)
 
     def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
-        """Copy this rank's row of each array, and then of the result of `own`, into all rows."""
-        yield from pipelined.exchange_in_turn(self, arrays, own)
+        """Give `own` this rank's row of each array in all rows. Every other rank returns the row that it was sent.
+
+        This rank's result could not stand for theirs, since their chunks may have other lengths.
+        """
+        for x in arrays:
+            sent = x.copy()
+            gathered = own(self.alltoall(x))
+            if gathered.shape != sent.shape:
+                yield self.allgather(gathered)
+                continue
+            gathered[: self.rank] = sent[: self.rank]
+            gathered[self.rank + 1 :] = sent[self.rank + 1 :]
+            yield gathered
 
     def alltoall(self, x: Array) -> Array:
         """Copy this rank's row of x, (P, k), into all rows."""

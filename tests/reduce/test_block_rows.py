@@ -5,6 +5,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.reduce import combine
+from hpcai.reduce.block_rows import fields_of
 from hpcai.reduce.codec_table import PLAIN
 from hpcai.reduce.combine import by_scatter, error_feedback
 from hpcai.reduce.counting import Counting, SilentRank
@@ -52,6 +53,11 @@ def agrees(name, lengths, comm):
 def test_means_and_residuals_have_the_same_bits(name, at_once):
     assert threads.run(5, lambda comm: agrees(name, LENGTHS, comm)) == [[True] * len(LENGTHS)] * 5
     assert set(at_once) == set(LENGTHS)
+
+
+def test_only_the_table_marks_its_codecs():
+    by_name("int8", 9)
+    assert fields_of(PLAIN["int8"]()) == ()
 
 
 def test_so_they_have_along_two_rails_of_uneven_nodes(at_once):

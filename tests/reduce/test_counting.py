@@ -7,6 +7,7 @@ from hpcai.comm import threads
 from hpcai.comm.layout import NodeLayout
 from hpcai.reduce import counting
 from hpcai.reduce.counting import CostRecord, Sent, SilentRank
+from hpcai.reduce.named import by_name
 
 
 def test_calls_and_the_time_of_coding_are_counted():
@@ -38,7 +39,7 @@ def test_a_silent_rank_receives_its_own_data_from_all_ranks():
         assert x.tolist() == [[2.0, 3.0]] * 3
     (x,) = silent.allgather_each([np.arange(6.0).reshape(3, 2)])
     assert x.tolist() == [[2.0, 3.0]] * 3
-    (x,) = silent.exchange_each([np.arange(6.0).reshape(3, 2)], lambda came: came + np.arange(3.0)[:, None])
+    assert x.tolist() == [[0.0, 1.0], [3.0, 4.0], [4.0, 5.0]]
     assert x.tolist() == [[3.0, 4.0]] * 3
     whole = np.arange(3.0)
     assert silent.allreduce(whole) is whole
@@ -121,3 +122,12 @@ def test_the_busiest_of_unequal_nodes_counts(kind, expected):
 
 def test_nothing_leaves_a_single_node():
     assert counting.bytes_between_nodes(NodeLayout.of_sizes([4]), "int8", 1024) == 0
+
+
+@pytest.mark.parametrize("name", ["dynamiq:5", "int8"])
+@pytest.mark.parametrize("rank", [0, 11])
+def test_a_silent_rank_decodes_chunks_of_other_lengths_than_its_own(name, rank):
+    x = np.random.default_rng(0).standard_normal(41 * 256 - 9, np.float32)
+    reducer = by_name(name, 12, feedback=False)
+    mean = reducer.reduce(x.copy(), SilentRank(rank, 12), reducer.init(x)).mean
+    assert np.linalg.norm(mean - x) < 0.15 * np.linalg.norm(x)

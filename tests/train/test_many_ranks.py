@@ -72,7 +72,7 @@ def test_rank_statistics_leave_out_the_server_and_count_a_machine_once(listed, m
 
 def test_one_machine_without_a_measurement_is_all_that_is_kept():
     readings = [{f"node{i}": Reading({}, "no rights") if i == 7 else Reading({("gpus", "0"): 1.0})} for i in range(20)]
-    totals = functools.reduce(rank_stats.Totals.merge, [rank_stats.Totals(readings=reading) for reading in readings])
+    totals = functools.reduce(rank_stats.RankTotals.merge, [rank_stats.RankTotals(readings=reading) for reading in readings])
     assert totals.readings == {"node7": Reading({}, "no rights")}
 
 

@@ -96,9 +96,9 @@ def terminal() -> int | str | None:
     launcher although the output goes to a file. So this function looks at the launcher's stderr. Nobody watches a batch job, and
     a dumb terminal cannot redraw a line.
     """
-    if os.environ.get("TERM", "dumb") in ("dumb", "unknown") or (
-        "SLURM_JOB_ID" in os.environ and "SLURM_PTY_PORT" not in os.environ
-    ):
+    in_slurm_batch = "SLURM_JOB_ID" in os.environ and "SLURM_PTY_PORT" not in os.environ
+    in_pbs_batch = os.environ.get("PBS_ENVIRONMENT") == "PBS_BATCH"
+    if os.environ.get("TERM", "dumb") in ("dumb", "unknown") or in_slurm_batch or in_pbs_batch:
         return None
     if not launch().name:
         return sys.stderr.fileno() if sys.stderr.isatty() else None

@@ -37,7 +37,7 @@ MAX_LISTED_RANKS = 64
 """With more ranks than this, waiting times are not reported by rank; only the slowest rank is named."""
 
 
-class Totals(NamedTuple):
+class RankTotals(NamedTuple):
     """The statistics of some ranks since the last time. Parameter servers always wait, so they count only for the last two.
 
     waited_s: the sum of the waiting times. least_waited: the shortest of them, and its rank.
@@ -55,10 +55,10 @@ class Totals(NamedTuple):
     residual: float | None = None
     readings: Mapping[str, energy.Reading] = {}
 
-    def merge(self, other: Totals) -> Totals:
+    def merge(self, other: RankTotals) -> RankTotals:
         """Return the statistics of both sets of ranks."""
         residuals = [norm for norm in (self.residual, other.residual) if norm is not None]
-        return Totals(
+        return RankTotals(
             waited_s=self.waited_s + other.waited_s,
             least_waited=min(self.least_waited, other.least_waited),
             by_rank=tuple(sorted(self.by_rank + other.by_rank)),
@@ -90,7 +90,7 @@ class RankStats:
         began = perf_counter()
         own = self._own_totals(replica, comm.rank, workers, waiting)
         spent_s = perf_counter() - began
-        totals = comm.allreduce_object(own, Totals.merge)
+        totals = comm.allreduce_object(own, RankTotals.merge)
         self.due = perf_counter() + max(INTERVAL_S, spent_s / MAX_OVERHEAD)
         self.energy = energy.sum_over_machines(list(totals.readings.items()))
         free_bytes = self._free_bytes() if comm.rank == 0 else None  # a request to the shared file system
@@ -103,12 +103,12 @@ class RankStats:
             values |= {"waiting_share": cost_s / totals.longest_s, "late_rank": late_rank}
         return values
 
-    def _own_totals(self, replica: Replica, rank: int, workers: int, waiting: stragglers.WaitTimer) -> Totals:
+    def _own_totals(self, replica: Replica, rank: int, workers: int, waiting: stragglers.WaitTimer) -> RankTotals:
         """Return this rank's statistics since the last call."""
         waited_s = waiting.waited_s - self.before[0]
         spent_s = waiting.spent_s - self.before[1]
         self.before = waiting.waited_s, waiting.spent_s
-        own = Totals(residual=residual_norm(replica), readings={self.machine: self.meter.read()})
+        own = RankTotals(residual=residual_norm(replica), readings={self.machine: self.meter.read()})
         if rank >= workers:
             return own
         return own._replace(

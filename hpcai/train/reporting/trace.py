@@ -10,6 +10,7 @@ from time import perf_counter
 from typing import Any
 
 from hpcai.core import strict_json
+from hpcai.core.text import counted
 from hpcai.parallel import schedules
 from hpcai.parallel.schedules import TimedAction
 from hpcai.train.options.options import Options
@@ -80,7 +81,7 @@ def write_outputs(path: Path, timelines: Timelines, replica: Replica, options: O
         return [path]
     title = f"{replica.model.name}, {options.pipeline_schedule}, one step"
     if len(timelines) > MAX_PLOTTED_RANKS:
-        title += f", the first {MAX_PLOTTED_RANKS} of {len(timelines):,} ranks"
+        title += f", the first {MAX_PLOTTED_RANKS} of {counted(len(timelines), 'rank')}"
     plot(path.with_suffix(".png"), list(timelines.values())[:MAX_PLOTTED_RANKS], title)
     return [path, path.with_suffix(".png")]
 

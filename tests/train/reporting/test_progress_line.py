@@ -20,7 +20,7 @@ PARTS = ["epoch  1/20", "step    25/100", "loss 0.5000", "1:23 left", "12,345 sa
 @pytest.fixture
 def screen(monkeypatch):
     """A terminal of 100 columns, which stderr is, without a launcher: (its other end, its end here)."""
-    for name in ("PMI_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID", "SLURM_JOB_ID"):
+    for name in ("PMI_RANK", "OMPI_COMM_WORLD_RANK", "SLURM_PROCID", "SLURM_JOB_ID", "PBS_ENVIRONMENT"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr(progress_line, "REDRAW_S", 0.0)
@@ -90,7 +90,9 @@ def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(scree
     assert seen(screen[0]).endswith("\x1b[K\r\x1b[K")
 
 
-@pytest.mark.parametrize("name, value", [("TERM", "dumb"), ("TERM", None), ("SLURM_JOB_ID", "7")])
+@pytest.mark.parametrize(
+    "name, value", [("TERM", "dumb"), ("TERM", None), ("SLURM_JOB_ID", "7"), ("PBS_ENVIRONMENT", "PBS_BATCH")]
+)
 def test_a_dumb_terminal_and_a_batch_job_get_plain_lines(screen, monkeypatch, name, value):
     monkeypatch.delenv(name, raising=False) if value is None else monkeypatch.setenv(name, value)
     monkeypatch.setattr(progress_line, "LINE_S", 0.0)
