@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-import simgrid
+import simgrid  # type: ignore[import-not-found]
 
 SETTINGS = ("network/model:CM02", "network/TCP-gamma:0", "network/crosstraffic:0", "surf/precision:1e-12")
 """Flows share links fairly. The default model would add TCP's window, acknowledgments, and factors of 13 and 0.97."""

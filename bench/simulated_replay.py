@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hpcai.comm.algorithms import table
-from hpcai.comm.algorithms.schedule import Await, Call, Check, Copy, Fold, Receive, Schedule, Send, ceil_div
+from hpcai.comm.algorithms.schedule import Await, Call, Check, Copy, Fold, Pack, Receive, Schedule, Send, ceil_div
 from hpcai.comm.cost_model import Constants
 from hpcai.comm.layout import NodeLayout
 
@@ -88,8 +88,8 @@ def _own_actions(schedule: Schedule) -> Iterator[Action]:
             yield "receive", step.slot, step.peer
         elif isinstance(step, Await):
             yield "wait", step.slot
-        elif isinstance(step, Fold | Copy):
-            yield "work", step.out.nbytes * FOLD_BYTE_S
+        elif isinstance(step, Fold | Copy | Pack):
+            yield "work", step.nbytes * FOLD_BYTE_S
 
 
 def lockstep(nodes: int, call: Call, algorithm: str) -> Replay:
@@ -122,9 +122,9 @@ def _steps(schedule: Schedule, later_pattern: str) -> list[list[Action]]:
             assert number < counts[Send], "a rank waits for a message before it has sent its own"
             ended.add(number)
             steps[-1].append(("wait", counts[Send] - 1 - number))
-        elif isinstance(step, Fold | Copy):
+        elif isinstance(step, Fold | Copy | Pack):
             earlier_s = steps[-1].pop()[1] if steps[-1] and steps[-1][-1][0] == "work" else 0.0
-            steps[-1].append(("work", earlier_s + step.out.nbytes * FOLD_BYTE_S))
+            steps[-1].append(("work", earlier_s + step.nbytes * FOLD_BYTE_S))
         elif isinstance(step, Check):
             pattern = later_pattern
     return steps

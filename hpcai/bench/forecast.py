@@ -149,7 +149,6 @@ def _parser() -> argparse.ArgumentParser:
 
 def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
     """Return the forecast for each job of the request. Collective. Raises: UsageError, DataError."""
-    comm.on_all(lambda: _use_cores(request.speed))
     machine = forecast_machine.find(comm, request.ranks_per_node, request.link)
     rows = []
     loaded: tuple[Options, Dataset] | None = None
@@ -157,6 +156,7 @@ def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
         if loaded is None or given.weights:  # the defaults of fine-tuning depend on the ranks
             loaded = data.load_checked(given, comm, shape.ranks)
             dataset = class_weights.resolve(*loaded, comm)
+            comm.on_all(lambda: _use_cores(request.speed))  # only now, since a user's model may have loaded a library
         options = loaded[0] if given.weights else dataclasses.replace(loaded[0], batch=given.batch)
         rows.append(_row(options, dataset, shape, request.speed, machine, comm))
     model = parts.build_model(options, dataset)

@@ -16,7 +16,6 @@ from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.cost_model import Constants
-from hpcai.comm.layout import NodeLayout
 from hpcai.errors import UsageError
 from hpcai.train.buckets import CORE_BYTE_S, HANDOVER_S
 
@@ -74,17 +73,12 @@ def _count(call: Call, shape: WorldShape, algorithm: str) -> CallCount:
         node_bytes = counter.bytes_on_node(call.kind, call.array.nbytes)
         work = counter.Work(rounds=0, sent_bytes=0, folded_bytes=0, node_calls=1, node_bytes=node_bytes, opening_bytes=0)
         return CallCount(work, link_bytes=0, scratch_bytes=0)
-    layout = _layout(shape)
+    layout = shape.layout()
     schedule = table.build(layout, 0, call, algorithm, cost_model.WHOLE_CHUNKS)
     work = counter.work_of(schedule)
     senders = shape.per_node if call.kind == "alltoall" else table.rails(layout, call, algorithm)
     link_bytes = work.opening_bytes + senders * (work.sent_bytes - work.opening_bytes)
     return CallCount(work, link_bytes if shape.nodes > 1 else 0, schedule.scratch_bytes)
-
-
-@lru_cache(maxsize=4)
-def _layout(shape: WorldShape) -> NodeLayout:
-    return shape.layout()
 
 
 def call_time(counted: CallCount, constants: Constants) -> CallTime:

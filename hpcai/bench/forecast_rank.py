@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from time import perf_counter
@@ -17,7 +17,6 @@ from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.cost_model import Constants
-from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels, has_two_levels
 from hpcai.core.xp import Array, accumulation_dtype
 from hpcai.reduce.counting import SilentRank
@@ -59,7 +58,7 @@ class RecordingRank(SilentRank):
 
     def __init__(self, shape: WorldShape, constants: Constants, log: CallLog, is_rail: bool = False):
         """constants: by which the trainer chooses its buckets."""
-        super().__init__(0, shape.ranks, NodeLayout.of_sizes([shape.per_node] * shape.nodes))
+        super().__init__(0, shape.ranks, shape.layout())
         self.shape = shape
         self.log = log
         self.transport = threads.alone().transport
@@ -111,6 +110,20 @@ class RecordingRank(SilentRank):
         """Record an all-gather."""
         with self._recording("allgather", x):
             return super().allgather(x)
+
+    def exchange_each(self, arrays: Iterable[Array], own: Callable[[Array], Array]) -> Iterator[Array]:
+        """Record an all-to-all and an all-gather for each array.
+
+        Each owner returns the payload that it was sent. This rank's own result would not decode as a chunk of another length.
+        """
+        for x in arrays:
+            with self._recording("alltoall", x):
+                sent = x.copy()
+                super().alltoall(x)
+            gathered = own(x)
+            with self._recording("allgather", gathered):
+                gathered[:] = sent
+            yield gathered
 
     def alltoall(self, x: Array) -> Array:
         """Record an all-to-all."""

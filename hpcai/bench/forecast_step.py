@@ -141,15 +141,15 @@ class StepRehearsal:
         """
         x, target = self._batch(comm)
         step = functools.partial(self._step, x, target)
-        trace = step(0)
+        step(0)  # loads kernels, and finds the state that a user's model writes
         is_coding_timed = self._speed.coding_s is None and self._options.compress != "none"
-        if self._speed.computing_s is None or is_coding_timed:
-            trace = _median_step(step, comm)
+        is_timed = self._speed.computing_s is None or is_coding_timed
+        trace = _median_step(step, comm) if is_timed else step(1)
         if self._speed.computing_s is not None:
             trace = _with_computing(trace, self._speed.computing_s, self.replica)
         if self._speed.coding_s is not None:
             trace = with_coding(trace, self._speed.coding_s)
-        elif self._speed.computing_s is not None and not is_coding_timed:
+        elif not is_timed:
             trace = with_coding(trace, 0.0)
         return trace
 

@@ -183,7 +183,7 @@ class Selection(NamedTuple):
 def agree(transport: Transport, layout: NodeLayout) -> Selection:
     """Return the same selection on all ranks of `transport`; rank 0 reads the cache. Collective."""
     shape = WorldShape.of(layout)
-    constants, source = transport.exchange(load(transport.describe(), shape) if transport.rank == 0 else None)[0]
+    constants, source = transport.broadcast_object(load(transport.describe(), shape) if transport.rank == 0 else None)
     if ulfm.enabled() or is_encrypted(transport):  # the library's sums may be wrong if a rank fails, and are not encrypted
         constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
     return Selection(shape, constants, source)

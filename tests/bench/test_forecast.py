@@ -96,6 +96,8 @@ def real_step(options, shape, monkeypatch):
         (3, 2, "--allreduce-algorithm halving_doubling"),
         (2, 2, "--compress int8"),
         (3, 2, "--compress int8 --bucket-bytes 100000 --overlap always"),
+        (3, 1, "--compress dynamiq:4"),
+        (9, 1, "--compress int8"),
         (4, 1, "--compress topk:0.01"),
         (2, 2, "--compress powersgd:2"),
         (2, 2, "--zero 1 --compress int8"),
@@ -185,7 +187,8 @@ def test_memory_of_a_node_shrinks_with_zero_and_a_thousand_nodes_send_twice_the_
     assert plain["memory_by_use"]["optimizer"] == pytest.approx(16 * 2 * gradient_bytes, rel=0.001)
     assert sharded["memory_by_use"]["optimizer"] == pytest.approx(2 * gradient_bytes / 1000, rel=0.1)
     largest_array_bytes = 8 * 512 * 256  # each rank draws it in f64 at the start
-    assert sharded["memory_bytes"] == pytest.approx(16 * (PROCESS_BYTES + 2 * gradient_bytes + largest_array_bytes), rel=1e-4)
+    assert sharded["memory_bytes"] == sum(sharded["memory_by_use"].values())
+    assert plain["memory_bytes"] == pytest.approx(16 * (PROCESS_BYTES + 4 * gradient_bytes + largest_array_bytes), rel=1e-4)
     assert "full batches of 32,000, although these data have 1,438 samples" in result["assumptions"]
 
 
