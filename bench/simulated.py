@@ -124,12 +124,12 @@ def allreduce_table(times: dict[int, dict[str, float]], tapered: dict[int, dict[
 
 
 def gpt2_trace(nodes: int, compress: str) -> StepTrace:
-    """Return the calls of a step of GPT-2 small. Coding takes one second."""
+    """Return the calls of a step of GPT-2 small. Coding takes no time yet."""
     options = parse([*GPT2.split(), "--batch", str(nodes), "--compress", compress])
     tokens = np.zeros(4 * options.context, np.uint16)
     no_labels = np.zeros(0, np.int64)
     dataset = Dataset("zeros", tokens, no_labels, tokens, no_labels, (options.context,), TOKENS, context=options.context)
-    speed = RankSpeed(cores=2, computing_s=COMPUTING_S, coding_s=1.0)
+    speed = RankSpeed(cores=2, computing_s=COMPUTING_S, coding_s=0.0)
     return StepRehearsal(options, dataset, WorldShape(nodes, 1, nodes), Constants(), speed).trace(threads.alone())
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from hpcai.bench import forecast_cost, forecast_machine, forecast_report
 from hpcai.bench.forecast_machine import GivenLink, TargetMachine
-from hpcai.bench.forecast_memory import NodeMemory
+from hpcai.bench.forecast_memory import JobMemory
 from hpcai.bench.forecast_report import ForecastRow, StepForecast
 from hpcai.bench.forecast_step import RankSpeed, StepRehearsal, require_modeled
 from hpcai.comm import threads
@@ -187,7 +187,7 @@ def _row(
     options: Options, dataset: Dataset, shape: WorldShape, speed: RankSpeed, machine: TargetMachine, comm: Communicator
 ) -> ForecastRow:
     """Forecast one job. Collective."""
-    memory = NodeMemory(options, dataset, shape)
+    memory = JobMemory(options, dataset, shape)
     memory.require_room(comm)
     activation_bytes = comm.on_root(memory.activation_bytes)
     if speed.computing_s is None:

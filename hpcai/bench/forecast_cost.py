@@ -35,7 +35,7 @@ class CallTime(NamedTuple):
     busy_s: float
 
 
-class StepTime(NamedTuple):
+class ForecastTime(NamedTuple):
     """The seconds of a step.
 
     communication_s: of all collectives, also those beside backward.
@@ -89,11 +89,11 @@ def call_time(counted: CallCount, constants: Constants) -> CallTime:
     return CallTime(seconds, seconds - network_s + min(network_s, work.sent_bytes * CORE_BYTE_S))
 
 
-def step_time(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> StepTime:
+def step_time(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> ForecastTime:
     """Return the time of a step. spare_core: whether the thread that reduces early buckets has a core of its own."""
     step_s = _step_s(trace, time_of, spare_core)
     silent_s = _step_s(trace, lambda call: CallTime(0.0, 0.0), spare_core)
-    return StepTime(step_s, _sum(map(time_of, trace.all_calls)).seconds, step_s - silent_s)
+    return ForecastTime(step_s, _sum(map(time_of, trace.all_calls)).seconds, step_s - silent_s)
 
 
 def _step_s(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> float:

@@ -25,7 +25,7 @@ PROCESS_BYTES = 90 << 20
 """The private memory of a rank that trains a tiny model: Python, numpy and MPI."""
 
 
-class NodeMemory:
+class JobMemory:
     """Predicts the memory of a node, by the trainer's own estimates."""
 
     def __init__(self, options: Options, dataset: Dataset, shape: WorldShape):

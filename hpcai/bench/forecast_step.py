@@ -62,8 +62,13 @@ MODELED: Requirements = {
 
 
 class EarlyBucket(NamedTuple):
-    """A bucket that a thread reduces beside backward. ready_s: the seconds of computing until it is full."""
+    """A bucket that a thread reduces beside backward.
 
+    share: its fraction of the gradient.
+    ready_s: the seconds of computing until it is full.
+    """
+
+    share: float
     ready_s: float
     coding_s: float
     calls: tuple[RecordedCall, ...]
@@ -124,11 +129,11 @@ class StepRehearsal:
         self._dataset = dataset
         self._speed = speed
         self._log = CallLog()
-        self._clock = _StepClock(self._log)
         rank = RecordingRank(shape, constants, self._log)
         self.replica = new_replica(self._options, dataset, cast(Communicator, rank))
         self.samples = ceil_div(options.batch, shape.ranks)
         self.overlaps = _overlaps(options, self.replica, constants, speed.cores)
+        self._clock = _StepClock(self._log, self.replica.buckets)
         self.replica.carrier = self._clock if self.overlaps else Deferred()
         strategy = self.replica.strategy
         self.replica.strategy = strategy._replace(filled=functools.partial(self._clock.reduce, strategy.filled))
@@ -146,7 +151,7 @@ class StepRehearsal:
         is_timed = self._speed.computing_s is None or is_coding_timed
         trace = _median_step(step, comm) if is_timed else step(1)
         if self._speed.computing_s is not None:
-            trace = _with_computing(trace, self._speed.computing_s, self.replica)
+            trace = _with_computing(trace, self._speed.computing_s, self.replica.micro_batches)
         if self._speed.coding_s is not None:
             trace = with_coding(trace, self._speed.coding_s)
         elif not is_timed:
@@ -172,9 +177,10 @@ class StepRehearsal:
 class _StepClock(Deferred):
     """Divides the time of a step. As a replica's carrier it reduces early buckets at once, and notes when they were full."""
 
-    def __init__(self, log: CallLog):
+    def __init__(self, log: CallLog, gradient_buckets: list[slice]):
         super().__init__()
         self._log = log
+        self._lengths = [bucket.stop - bucket.start for bucket in gradient_buckets]
         self.begin()
 
     def begin(self) -> None:
@@ -197,7 +203,8 @@ class _StepClock(Deferred):
         coded_before_s = self._coding_s
         first = len(self._log.calls)
         call(*arguments)
-        self._early.append(EarlyBucket(ready_s, self._coding_s - coded_before_s, tuple(self._log.calls[first:])))
+        share = self._lengths[len(self._early)] / sum(self._lengths)
+        self._early.append(EarlyBucket(share, ready_s, self._coding_s - coded_before_s, tuple(self._log.calls[first:])))
         del self._log.calls[first:]
 
     def wait(self) -> None:
@@ -266,21 +273,17 @@ def _busy_s(trace: StepTrace) -> float:
     return trace.computing_s + trace.all_coding_s
 
 
-def _with_computing(trace: StepTrace, computing_s: float, replica: Replica) -> StepTrace:
+def _with_computing(trace: StepTrace, computing_s: float, micro_batches: int) -> StepTrace:
     """Return the trace with this time of computing. The last micro-batch's backward ends it, and fills buckets evenly."""
-    backward_s = BACKWARD_FRACTION * computing_s / replica.micro_batches
-    lengths = [bucket.stop - bucket.start for bucket in replica.buckets]
+    backward_s = BACKWARD_FRACTION * computing_s / micro_batches
+    filled = itertools.accumulate(bucket.share for bucket in trace.early)
     early = [
-        bucket._replace(ready_s=computing_s - backward_s * (1 - filled / sum(lengths)))
-        for bucket, filled in zip(trace.early, itertools.accumulate(lengths), strict=False)
+        bucket._replace(ready_s=computing_s - backward_s * (1 - share)) for bucket, share in zip(trace.early, filled, strict=True)
     ]
     return trace._replace(computing_s=computing_s, backward_end_s=computing_s, early=tuple(early))
 
 
 def with_coding(trace: StepTrace, coding_s: float) -> StepTrace:
-    """Return the trace with this time of coding, which the buckets share as they shared the measured time."""
-    if not trace.early:
-        return trace._replace(coding_s=coding_s)
-    factor = coding_s / trace.all_coding_s
-    early = tuple(bucket._replace(coding_s=factor * bucket.coding_s) for bucket in trace.early)
-    return trace._replace(coding_s=factor * trace.coding_s, early=early)
+    """Return the trace with this time of coding, which the buckets share by their lengths."""
+    early = tuple(bucket._replace(coding_s=bucket.share * coding_s) for bucket in trace.early)
+    return trace._replace(coding_s=coding_s - sum(bucket.coding_s for bucket in early), early=early)

@@ -145,7 +145,7 @@ def test_a_step_is_the_sum_of_computing_latencies_bytes_and_folds(run):
     ],
 )
 def test_early_buckets_hide_behind_backward(seconds, spare_core, step_s):
-    early = (EarlyBucket(4.0, 0.5, ("first",)), EarlyBucket(6.0, 0.5, ("second",)))
+    early = (EarlyBucket(0.3, 4.0, 0.5, ("first",)), EarlyBucket(0.3, 6.0, 0.5, ("second",)))
     trace = StepTrace(computing_s=10.0, backward_end_s=9.0, coding_s=0.5, calls=("last",), early=early)
     time = forecast_cost.step_time(trace, lambda call: CallTime(seconds, 0.25), spare_core)
     assert (time.step_s, time.communication_s) == pytest.approx((step_s, 3 * seconds))
