@@ -1,11 +1,17 @@
-"""Atomic writing of files."""
+"""Atomic writing of files, and the folder of cached ones."""
 
 from __future__ import annotations
 
 import contextlib
-import uuid
+import os
 from collections.abc import Iterator
 from pathlib import Path
+
+
+def cache_folder() -> Path:
+    """Return $HPCAI_CACHE, else $XDG_CACHE_HOME/hpcai, else ~/.cache/hpcai."""
+    base = os.environ.get("HPCAI_CACHE") or os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "hpcai")
+    return Path(os.path.expanduser(base))
 
 
 @contextlib.contextmanager
@@ -15,7 +21,7 @@ def replacing(path: Path) -> Iterator[Path]:
     The temporary name is random, since processes on other hosts or in containers may have the same process id. The file gets the
     default permissions, even if a library recreates it as private. Raises: OSError.
     """
-    temporary = path.with_name(f".unfinished-{uuid.uuid4().hex}{path.suffix}")
+    temporary = path.with_name(f".unfinished-{os.urandom(16).hex()}{path.suffix}")
     temporary.touch()
     mode = temporary.stat().st_mode
     try:

@@ -10,7 +10,7 @@ import pickle
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar
 
@@ -49,7 +49,7 @@ class LoaderRanks:
     layout = NodeLayout([0])
 
     @property
-    def node_ranks(self) -> tuple[int, ...]:
+    def node_ranks(self) -> Sequence[int]:
         """The ranks of this rank's node. Not collective."""
         return self.layout.nodes[self.layout.node_of(self.rank)]
 
@@ -198,7 +198,7 @@ def _pack(value: Any) -> _PackedValue:
     return _PackedValue(head, spans, nbytes, content)
 
 
-class NodeMemory:
+class NodeBuffer:
     """Bytes that the ranks of each node share. Collective.
 
     A rank that cannot share, as where /dev/shm has no room for `bytes_per_rank`, has bytes of its own.
@@ -221,14 +221,26 @@ class NodeMemory:
         self.alone: int = ranks.allreduce_object(own_bit, operator.or_)  # the node's first rank keeps the file open until here
         self.group = self.sharing(members) if shares else (ranks.rank,)
         self.is_whole = len(self.group) == ranks.size
+        self._is_root = ranks.rank == 0
         self._handle = handle if shares else -1
         self._bytes = np.empty(0, np.uint8)
 
-    def sharing(self, members: tuple[int, ...]) -> tuple[int, ...]:
+    def sharing(self, members: Sequence[int]) -> Sequence[int]:
         """Return those of a node's ranks that have the node's bytes."""
         if not self.alone:
             return members
         return tuple(member for member in members if not self.alone >> member & 1)
+
+    def warn_if_private(self, what: str) -> None:
+        """Warn on rank 0, once in a process, if some ranks cannot share. what: the data that they then hold."""
+        if self.alone and self._is_root and not _has_warned.is_set():
+            _has_warned.set()
+            print(
+                f"hpcai: warning: {mapping.FOLDER} is too small or not shared, so "
+                f"{counted(self.alone.bit_count(), 'rank holds', 'ranks hold')} {what} in private memory",
+                file=sys.stderr,
+                flush=True,
+            )
 
     def array(self, size: int) -> Array:
         """Return `size` bytes, at the same place as those of earlier calls. Memory is taken only for the bytes in use.
@@ -262,12 +274,11 @@ def broadcast_to_nodes(comm: Communicator, source: Array | None, shape: tuple[in
 
 
 def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: int) -> Array:
-    shared = NodeMemory(ranks, nbytes // len(ranks.node_ranks))
+    shared = NodeBuffer(ranks, nbytes // len(ranks.node_ranks))
     writes = shared.group[0] == ranks.rank
     if shared.alone:
         ranks.on_all(lambda: _require_room_for_copies(ranks, shared, nbytes))
-        if ranks.rank == 0:
-            _warn_of_copies(shared.alone.bit_count(), nbytes)
+        shared.warn_if_private(f"a copy of {in_bytes(nbytes)} each")
 
     def allocate() -> Array:
         target = shared.array(nbytes)
@@ -283,7 +294,7 @@ def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: 
     return target
 
 
-def _require_room_for_copies(ranks: LoaderRanks, shared: NodeMemory, nbytes: int) -> None:
+def _require_room_for_copies(ranks: LoaderRanks, shared: NodeBuffer, nbytes: int) -> None:
     """Raise DataError if the copies of this node do not fit, since Linux would kill a rank without a message."""
     sharing = len(shared.sharing(ranks.node_ranks))
     copies = len(ranks.node_ranks) - max(0, sharing - 1)
@@ -293,17 +304,6 @@ def _require_room_for_copies(ranks: LoaderRanks, shared: NodeMemory, nbytes: int
             f"expected room for {in_bytes(nbytes)} in {mapping.FOLDER} of {os.uname().nodename}, or for "
             f"{counted(copies, 'copy', 'copies')} in its memory, got {in_bytes(free)} of free memory; "
             f"enlarge {mapping.FOLDER}, or start fewer ranks on a node"
-        )
-
-
-def _warn_of_copies(ranks_alone: int, nbytes: int) -> None:
-    if not _has_warned.is_set():
-        _has_warned.set()
-        print(
-            f"hpcai: warning: {mapping.FOLDER} is too small or not shared, so {in_bytes(nbytes)} that a node would hold once "
-            f"are copied to {counted(ranks_alone, 'rank')}",
-            file=sys.stderr,
-            flush=True,
         )
 
 
