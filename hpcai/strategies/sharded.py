@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Collectives
 from hpcai.core.arena import named_slot
@@ -205,8 +206,8 @@ def _non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
                 return f"the gradient of {name} became {values[last]}"
         return None
 
-    messages = (message for message in state.setup.mesh.world.allgather_object(broken()) if message)
-    return NonFiniteError(f"{next(messages, 'the gradient became infinite')} in step {step + 1}")
+    message = votes.first(state.setup.mesh.world, broken()) or "the gradient became infinite"
+    return NonFiniteError(f"{message} in step {step + 1}")
 
 
 def _nothing(state: Sharded) -> None:

@@ -39,8 +39,8 @@ def test_a_silent_rank_receives_its_own_data_from_all_ranks():
         assert x.tolist() == [[2.0, 3.0]] * 3
     (x,) = silent.allgather_each([np.arange(6.0).reshape(3, 2)])
     assert x.tolist() == [[2.0, 3.0]] * 3
+    (x,) = silent.exchange_each([np.arange(6.0).reshape(3, 2)], lambda came: came + np.arange(3.0)[:, None])
     assert x.tolist() == [[0.0, 1.0], [3.0, 4.0], [4.0, 5.0]]
-    assert x.tolist() == [[3.0, 4.0]] * 3
     whole = np.arange(3.0)
     assert silent.allreduce(whole) is whole
     assert whole.tolist() == [0.0, 1.0, 2.0]

@@ -19,8 +19,6 @@ ALLOWED = {
     ("strategies/parameter_server/asynchronous.py", "_hand_over"): "--elastic has a limit of ranks",
 }
 
-NOT_YET_MENDED = ("strategies/sharded.py",)
-
 
 def gathering_functions(source):
     """Return the names of a module's functions and methods that call `allgather_object` or a transport's `exchange`."""
@@ -39,7 +37,7 @@ def is_gather(node):
 def test_only_the_listed_functions_all_gather_objects():
     paths = [path for package in SEARCHED for path in (PACKAGE / package).rglob("*.py")]
     found = {(str(path.relative_to(PACKAGE)), name) for path in paths for name in gathering_functions(path.read_text())}
-    assert {place for place in found if not place[0].startswith(NOT_YET_MENDED)} == set(ALLOWED)
+    assert found == set(ALLOWED)
 
 
 def test_the_search_finds_both_names_also_in_methods_and_closures():
