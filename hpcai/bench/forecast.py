@@ -18,7 +18,7 @@ from pathlib import Path
 
 from hpcai.bench import forecast_cost, forecast_machine, forecast_report
 from hpcai.bench.forecast_machine import GivenLink, TargetMachine
-from hpcai.bench.forecast_memory import NodeMemory
+from hpcai.bench.forecast_memory import JobMemory
 from hpcai.bench.forecast_report import ForecastRow, StepForecast
 from hpcai.bench.forecast_step import RankSpeed, StepRehearsal, require_modeled
 from hpcai.comm import threads
@@ -149,7 +149,6 @@ def _parser() -> argparse.ArgumentParser:
 
 def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
     """Return the forecast for each job of the request. Collective. Raises: UsageError, DataError."""
-    comm.on_all(lambda: _use_cores(request.speed))
     machine = forecast_machine.find(comm, request.ranks_per_node, request.link)
     rows = []
     loaded: tuple[Options, Dataset] | None = None
@@ -157,6 +156,7 @@ def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
         if loaded is None or given.weights:  # the defaults of fine-tuning depend on the ranks
             loaded = data.load_checked(given, comm, shape.ranks)
             dataset = class_weights.resolve(*loaded, comm)
+            comm.on_all(lambda: _use_cores(request.speed))  # only now, since a user's model may have loaded a library
         options = loaded[0] if given.weights else dataclasses.replace(loaded[0], batch=given.batch)
         rows.append(_row(options, dataset, shape, request.speed, machine, comm))
     model = parts.build_model(options, dataset)
@@ -187,7 +187,7 @@ def _row(
     options: Options, dataset: Dataset, shape: WorldShape, speed: RankSpeed, machine: TargetMachine, comm: Communicator
 ) -> ForecastRow:
     """Forecast one job. Collective."""
-    memory = NodeMemory(options, dataset, shape)
+    memory = JobMemory(options, dataset, shape)
     memory.require_room(comm)
     activation_bytes = comm.on_root(memory.activation_bytes)
     if speed.computing_s is None:

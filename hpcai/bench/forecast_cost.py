@@ -16,7 +16,6 @@ from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.cost_model import Constants
-from hpcai.comm.layout import NodeLayout
 from hpcai.errors import UsageError
 from hpcai.train.buckets import CORE_BYTE_S, HANDOVER_S
 
@@ -36,7 +35,7 @@ class CallTime(NamedTuple):
     busy_s: float
 
 
-class StepTime(NamedTuple):
+class ForecastTime(NamedTuple):
     """The seconds of a step.
 
     communication_s: of all collectives, also those beside backward.
@@ -74,17 +73,12 @@ def _count(call: Call, shape: WorldShape, algorithm: str) -> CallCount:
         node_bytes = counter.bytes_on_node(call.kind, call.array.nbytes)
         work = counter.Work(rounds=0, sent_bytes=0, folded_bytes=0, node_calls=1, node_bytes=node_bytes, opening_bytes=0)
         return CallCount(work, link_bytes=0, scratch_bytes=0)
-    layout = _layout(shape)
+    layout = shape.layout()
     schedule = table.build(layout, 0, call, algorithm, cost_model.WHOLE_CHUNKS)
     work = counter.work_of(schedule)
     senders = shape.per_node if call.kind == "alltoall" else table.rails(layout, call, algorithm)
     link_bytes = work.opening_bytes + senders * (work.sent_bytes - work.opening_bytes)
     return CallCount(work, link_bytes if shape.nodes > 1 else 0, schedule.scratch_bytes)
-
-
-@lru_cache(maxsize=4)
-def _layout(shape: WorldShape) -> NodeLayout:
-    return shape.layout()
 
 
 def call_time(counted: CallCount, constants: Constants) -> CallTime:
@@ -95,11 +89,11 @@ def call_time(counted: CallCount, constants: Constants) -> CallTime:
     return CallTime(seconds, seconds - network_s + min(network_s, work.sent_bytes * CORE_BYTE_S))
 
 
-def step_time(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> StepTime:
+def step_time(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> ForecastTime:
     """Return the time of a step. spare_core: whether the thread that reduces early buckets has a core of its own."""
     step_s = _step_s(trace, time_of, spare_core)
     silent_s = _step_s(trace, lambda call: CallTime(0.0, 0.0), spare_core)
-    return StepTime(step_s, _sum(map(time_of, trace.all_calls)).seconds, step_s - silent_s)
+    return ForecastTime(step_s, _sum(map(time_of, trace.all_calls)).seconds, step_s - silent_s)
 
 
 def _step_s(trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool) -> float:
