@@ -1,4 +1,4 @@
-"""Images on another grid of pixels: Pillow scales them, and Numba rotates them. Importing this module imports Numba."""
+"""Images on another grid of pixels: Pillow scales them, and Numba rotates them."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from hpcai.train.checkpoints.undo import FolderUndo
 from hpcai.train.elastic import newcomers, recover, spares
 from hpcai.train.epoch import RunResult, after_step, before_first_step, finish
 from hpcai.train.history import Progress
-from hpcai.train.options import own_name
+from hpcai.train.options import own_name, rank_limits
 from hpcai.train.options.options import Options
 from hpcai.train.private import budget
 from hpcai.train.replica import Replica, new_replica
@@ -103,6 +103,8 @@ def _begin(
     options = auto_compress.resolve(options, dataset, comm)
     comm.on_root(lambda: provenance.for_options(options))  # takes time at the first call, which should not be in a step
     replica = new_replica(options, dataset, comm, resume.cut(options, comm), bucket_bytes=resume.bucket_bytes(options, comm))
+    if comm.rank == 0:
+        rank_limits.warn(options, replica.mesh.dp.size)
     tokenizer = dict[str, bytes]()  # on rank 0; read now, since a fresh run moves aside the files of --weights in its own folder
     comm.on_root(lambda: tokenizer.update(outputs.tokenizer_files(data.tokenizer(options), data.chat_template(options))))
     tokens = comm.on_all(lambda: data.tokens_of(options)) if options.sample_bytes else None

@@ -1,10 +1,11 @@
-"""The options whose cost on a rank grows with the number of ranks, and the most ranks with which a run may start with them.
+"""The options whose cost on a rank grows with the number of ranks, and the number from which a run is warned or refused.
 
-The limits are estimates from counts (docs/notes/scale.md); no run of that size has measured them.
+Only a limit past which results would be wrong refuses a run. The others are estimates from counts (docs/notes/scale.md).
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ class RankLimit(NamedTuple):
     """A row of the table.
 
     option: as on the command line. applies: whether a run has it. max_ranks: of data-parallel ranks.
-    reason, advice: for the refusal.
+    reason, advice: for the message. refuses: whether a run past the limit is refused, and not only warned.
     """
 
     option: str
@@ -26,6 +27,7 @@ class RankLimit(NamedTuple):
     max_ranks: int
     reason: str
     advice: str
+    refuses: bool = False
 
 
 def _codecs(options: Options) -> list[str]:
@@ -81,15 +83,27 @@ LIMITS = (
         max_ranks=integer_sum.MAX_RANKS,
         reason="the sum of all ranks' levels must fit into 16 bits",
         advice="take int8",
+        refuses=True,
     ),
 )
 
 
 def check(options: Options, dp: int) -> None:
-    """Raise UsageError if a run on `dp` data-parallel ranks passes a limit."""
-    for limit in LIMITS:
-        if dp > limit.max_ranks and limit.applies(options):
+    """Raise UsageError if a run on `dp` data-parallel ranks passes a limit that refuses it."""
+    for limit in _passed(options, dp):
+        if limit.refuses:
             raise UsageError(
                 f"{limit.option} expected at most {limit.max_ranks:,} data-parallel ranks, got {dp:,}: {limit.reason}; "
                 f"{limit.advice}"
             )
+
+
+def warn(options: Options, dp: int) -> None:
+    """Print a warning for each limit that the run passes. On rank 0."""
+    for limit in _passed(options, dp):
+        problem = f"{limit.option} may be slow on more than {limit.max_ranks:,} data-parallel ranks, since {limit.reason}"
+        print(f"hpcai: warning: {problem}; if it is, {limit.advice}", file=sys.stderr, flush=True)
+
+
+def _passed(options: Options, dp: int) -> list[RankLimit]:
+    return [limit for limit in LIMITS if dp > limit.max_ranks and limit.applies(options)]

@@ -1,4 +1,4 @@
-"""Options whose cost grows with the ranks are refused past their limits, before the run starts."""
+"""Options whose cost grows with the ranks get a warning past their limits, or are refused, before the run starts."""
 
 import re
 from pathlib import Path
@@ -8,6 +8,7 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.train.builders import parts
 from hpcai.train.options import parser, rank_limits
+from tests.train.test_loop import train
 
 CASES = [
     ({"strategy": "gossip:async"}, "--strategy gossip:async", 1024),
@@ -26,11 +27,26 @@ def options_of(**values):
 
 
 @pytest.mark.parametrize("values, option, limit", CASES)
-def test_the_limit_is_accepted_and_one_more_rank_is_refused(values, option, limit):
-    parts.check(options_of(**values), limit)
-    expected = f"{option} expected at most {limit:,} data-parallel ranks, got {limit + 1:,}: "
-    with pytest.raises(UsageError, match=f"^{re.escape(expected)}[^\n]*$"):
-        parts.check(options_of(**values), limit + 1)
+def test_the_limit_is_accepted_and_one_more_rank_is_warned_or_refused(values, option, limit, capsys):
+    options = options_of(**values)
+    parts.check(options, limit)
+    rank_limits.warn(options, limit)
+    assert capsys.readouterr().err == ""
+    if option == "--compress int8sum":
+        expected = f"{option} expected at most {limit:,} data-parallel ranks, got {limit + 1:,}: "
+        with pytest.raises(UsageError, match=f"^{re.escape(expected)}[^\n]*$"):
+            parts.check(options, limit + 1)
+    else:
+        parts.check(options, limit + 1)
+        rank_limits.warn(options, limit + 1)
+        assert f"warning: {option} may be slow on more than {limit:,} data-parallel ranks" in capsys.readouterr().err
+
+
+def test_a_run_past_a_limit_is_warned_once_and_trains(tmp_path, monkeypatch, capsys, clean_environment):
+    monkeypatch.setattr(rank_limits, "LIMITS", [limit._replace(max_ranks=2) for limit in rank_limits.LIMITS])
+    summary = train(3, parser.from_values({"model": "softmax", "guard": True, "steps": 1, "run_dir": str(tmp_path)}))
+    assert summary["steps"] == 1
+    assert capsys.readouterr().err.count("--guard may be slow") == 1
 
 
 @pytest.mark.parametrize(
