@@ -54,7 +54,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "program.py: {world.size} ranks",
         "finding.py: {len(names)} checkpoints",
         "job.py: {launched.size} ranks",
-        "resume.py: {len(failures)} checkpoints",
+        "finding.py: {len(failures)} checkpoints",
         "files.py: {len(members)} files",
         "featurize.py: {width:,} features",
         "cost_model.py: {shape.ranks} ranks",  # a key of files

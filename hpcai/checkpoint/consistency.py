@@ -221,7 +221,7 @@ def _copies(spans: Sequence[ArraySpan], ranks: int) -> int:
     fits = count <= min(listed, ranks) if array == "residual" else count == listed == ranks
     if not fits:
         found = f"{listed} copies of {array} of layout {layout}, numbered up to {count - 1}"
-        raise SchemaError(f"have {found}, where {ranks} ranks compute gradients", "shards")
+        raise SchemaError(f"have {found}, where {ranks} compute gradients", "shards")
     return count
 
 

@@ -12,6 +12,7 @@ from hpcai.checkpoint import local, shards
 from hpcai.checkpoint.contents import Shard, spans_of
 from hpcai.checkpoint.shards import NO_CHECKSUM, ArrayRun, StoredRun, checksum, itemsize
 from hpcai.checkpoint.storage import Store
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 
@@ -71,7 +72,7 @@ def plan(extents: Sequence[Extent]) -> tuple[ShardPlan, list[int]]:
     begin = len(shards.header(runs))
     if begin > shards.MAX_HEADER_BYTES:
         raise CheckpointError(
-            f"a checkpoint's shard would have a header of {begin:,} bytes for {len(runs):,} runs; expected at most "
+            f"a checkpoint's shard would have a header of {begin:,} bytes for {counted(len(runs), 'run')}; expected at most "
             f"{shards.MAX_HEADER_BYTES:,}: place consecutive ranks on each node, or give a larger --bucket-bytes"
         )
     return ShardPlan(shards.placed(runs, begin), begin + nbytes), [begin + offset for offset in offsets]
