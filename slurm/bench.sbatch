@@ -16,7 +16,7 @@ elastic=never
 options=()
 
 site=${HPCAI_SITE:-$site}
-if [[ -e $site ]]; then . "$(realpath -s -- "$site")"; fi
+if [[ -e $site || -n ${HPCAI_SITE-} ]]; then site=$(realpath -se -- "$site") || exit 2; . "$site"; fi
 functions=$(trap '' USR1 TERM; "${python[@]}" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh
 eval "$functions"
 run_benchmark "${options[@]}" "$@"

@@ -116,6 +116,10 @@ def _training_options(arguments: Sequence[str], ranks: int, batch_per_rank: int 
         arguments = [*arguments, "--batch", str(batch_per_rank * ranks)]
     options = dataclasses.replace(training_parser.parse(arguments), resume="never", plot=False)
     require_modeled(options, ranks)
+    if options.batch < ranks:
+        raise UsageError(
+            f"expected a batch of at least {ranks:,}, a sample for each rank, got {options.batch:,}; give --batch-per-rank N"
+        )
     return options
 
 
@@ -128,8 +132,19 @@ def _path(text: str) -> Path:
     return Path(local_path(text))
 
 
+class _ForecastParser(Parser):
+    """A parser that tells the user to put training options after --."""
+
+    def suggest_option(self, argument: str) -> str:
+        """Return what an unknown argument may mean, to be appended to an error message."""
+        name = argument.removeprefix("--").partition("=")[0].replace("-", "_")
+        if name in Options.__dataclass_fields__:
+            return " (options of hpcai.train go after --)"
+        return super().suggest_option(argument)
+
+
 def _parser() -> argparse.ArgumentParser:
-    parser = Parser(f"{PROGRAM} --forecast", DESCRIPTION)
+    parser = _ForecastParser(f"{PROGRAM} --forecast", DESCRIPTION)
     positive = argument(number(least=1e-6, most=1e9))
     from_zero = argument(number(least=0, most=1e9))
     add = parser.add_argument

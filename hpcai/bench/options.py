@@ -63,6 +63,8 @@ def parse(arguments: Sequence[str]) -> BenchOptions:
     Raises: UsageError. --help prints and raises SystemExit(0).
     """
     parser = _parser()
+    if any(word.partition("=")[0] in ("--nodes", "--ranks-per-node") for word in arguments):
+        parser.error("expected --forecast with --nodes and --ranks-per-node; a measurement takes the ranks of its launcher")
     options = BenchOptions(**vars(parser.parse_args(arguments)))
     if options.begin > options.end:
         begin = sizes.label(options.begin)

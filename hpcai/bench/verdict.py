@@ -24,6 +24,8 @@ MAX_SPREAD = 0.25
 MAX_UNSTEADY = 0.2
 """A run is noisy if more than this fraction of its comparisons have an unsteady time."""
 
+NOTHING_TO_COMPARE = "The link has no rival, and a collective needs at least 4 bytes: check --parts and --end."
+
 HEADLINES = {
     "faster": "hpcai is faster than {mpi} on {layout}",
     "slower": "hpcai is slower than {mpi} on {layout}",
@@ -62,7 +64,7 @@ def judge(results: BenchResults) -> BenchVerdict:
         return BenchVerdict("none", "one rank sends nothing, so there is nothing to compare.", [advice])
     speedups = _deciding_speedups(results)
     if not speedups:
-        return BenchVerdict("none", "nothing was compared.", list(_omissions(results)))
+        return BenchVerdict("none", "nothing was compared.", list(_omissions(results)) or [NOTHING_TO_COMPARE])
 
     outcome = _overall({outcome_of(speedup) for speedup in speedups})
     headline = HEADLINES[outcome].format(mpi=results.machine.mpi.library, layout=layout.text)

@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.launch import identity
-from hpcai.comm.pickles import picklable_error, pickled, unpickled  # noqa: F401 (released.txt promises them here)
 from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.text import counted

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from hpcai.core import files
+from hpcai.core.files import cache_folder
 
 T = TypeVar("T")
 
 
 def cache_file(name: str) -> Path:
     """Return the path of a file in $HPCAI_CACHE, else $XDG_CACHE_HOME/hpcai, else ~/.cache/hpcai."""
-    base = os.environ.get("HPCAI_CACHE") or os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "hpcai")
-    return Path(os.path.expanduser(base)) / f"{name}.json"
+    return cache_folder() / f"{name}.json"
 
 
 def machine() -> str:

@@ -102,9 +102,11 @@ def _parser() -> argparse.ArgumentParser:
         help="the site's settings (slurm/site.sh here, else beside the package)",
     )
     parser.add_argument(
-        "--sbatch", action="append", default=[], metavar="=--OPTION", help="a further option of sbatch; repeatable"
+        "--sbatch", action="append", default=[], metavar="OPTION", help="a further option, as --sbatch=--qos=high; repeatable"
     )
-    parser.add_argument("--qsub", action="append", default=[], metavar="='-X VALUE'", help="a further option of qsub; repeatable")
+    parser.add_argument(
+        "--qsub", action="append", default=[], metavar="OPTION", help="a further option, as --qsub='-m e'; repeatable"
+    )
     parser.add_argument("--select", default="", metavar="NAME=VALUE:...", help="PBS: further resources of each node")
     parser.add_argument("--dry-run", action="store_true", help="print the script and submit nothing")
     parser.add_argument("--follow", action="store_true", help="print the log until the job ends, and end with its exit code")
@@ -145,10 +147,14 @@ def _training(args: argparse.Namespace, training: list[str]) -> _Submission:
 def _program(args: argparse.Namespace, command: list[str]) -> _Submission:
     name = checks.program_name(command)
     folder = Path(args.log_dir or f"runs/{name}").absolute()
-    job, notes = _with_gpus(_job(args, command, folder, None, sweep.program_flags(args.sweep)), [])
+    notes = []
+    if name == "hpcai.train" and not any(word.partition("=")[0] == "--resume" for word in command):
+        command = [*command, "--resume", "auto"]  # or each allocation would begin afresh
+        notes.append("--resume auto is added; leave out -m hpcai.train, and its options are checked before the job is queued")
+    job, gpu_notes = _with_gpus(_job(args, command, folder, None, sweep.program_flags(args.sweep)), [])
     text = script.program(job)
     checks.check_program(folder, args.time, args.signal_seconds)
-    return _Submission(job, "program", text, notes)
+    return _Submission(job, "program", text, [*notes, *gpu_notes])
 
 
 def _with_gpus(job: Job, program: Sequence[str]) -> tuple[Job, list[str]]:

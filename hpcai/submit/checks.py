@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import errno
 import os
+import pkgutil
 import re
 import shutil
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from hpcai import released
 from hpcai.comm import rank_failure
+from hpcai.core.text import did_you_mean
+from hpcai.core.version import PACKAGE_DIR
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
@@ -96,7 +100,7 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
 
 
 def program_name(command: Sequence[str]) -> str:
-    """Return the name of a user's program. Raises: UsageError if its file is missing; a module is only looked for in the job."""
+    """Return the name of a program. Raises: UsageError if its file is missing; others' modules are looked for in the job."""
     first = command[0]
     if Path(first).name in ("mpirun", "mpiexec", "srun"):
         raise UsageError(f"expected a program after --, got the launcher {first!r}; the job adds it, so write -- FILE.py")
@@ -106,6 +110,10 @@ def program_name(command: Sequence[str]) -> str:
         module = command[1] if len(command) > 1 else ""
         if not re.fullmatch(r"\w[\w.-]*", module):
             raise UsageError(f"expected a module after -m, got {module!r}; write -- -m package.module")
+        package, _, name = module.partition(".")
+        commands = [entry.name for entry in pkgutil.iter_modules([str(PACKAGE_DIR)])]
+        if package == "hpcai" and name and name.partition(".")[0] not in commands and module not in released.MOVED:
+            raise UsageError(f"expected a command of hpcai after -m, got {module}{did_you_mean(name, commands)}")
         return module
     if not (os.path.isfile(first) if first.endswith(".py") else shutil.which(first)):
         raise UsageError(

@@ -95,7 +95,7 @@ def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = T
         lines.append("PATH=${python%/*}:$PATH")
     lines += [
         "site=${HPCAI_SITE:-$site}",
-        'if [[ -e $site ]]; then . "$(realpath -s -- "$site")"; fi',
+        'if [[ -e $site || -n ${HPCAI_SITE-} ]]; then site=$(realpath -se -- "$site") || exit 2; . "$site"; fi',
         "functions=$(trap '' USR1 TERM; \"${python[@]}\" -m hpcai.submit.job) || exit 1 # hpcai/submit/job.sh",
         'eval "$functions"',
         f'{function} "${{options[@]}}" "$@"',

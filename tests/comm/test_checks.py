@@ -5,7 +5,7 @@ import pickle
 import numpy as np
 import pytest
 
-from hpcai.comm import checks
+from hpcai.comm import checks, pickles
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.xp import DTYPES, bfloat16
 from hpcai.errors import HpcaiError
@@ -197,6 +197,6 @@ class TakesTwoArguments(ValueError):
 
 @pytest.mark.parametrize("error", [PickledAsItsBase("no"), TakesTwoArguments("no", 3)], ids=["another type", "an error"])
 def test_an_error_that_pickle_does_not_restore_is_sent_as_its_name_and_text(error):
-    received = pickle.loads(pickle.dumps(checks.picklable_error(error)))
+    received = pickle.loads(pickle.dumps(pickles.picklable_error(error)))
     assert type(received) is HpcaiError
     assert str(received) == f"{type(error).__name__}: no"

@@ -102,3 +102,22 @@ def test_a_server_with_a_wrong_option_is_not_requeued(monkeypatch, tmp_path):
 def test_the_first_exit_code_counts_in_the_words_of_pals_too(monkeypatch, tmp_path, first, code):
     does = f"printf '%s\\n' 'x3001c0s1b0n0: rank 2 {first}' 'x3001c0s1b0n0: rank 0 exited with code 85' >&2; exit 143"
     assert script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{PROGRAM}")[0] == code
+
+
+@pytest.mark.parametrize("own, added", [([], " --resume auto"), (["--resume=runs/old"], "")])
+def test_the_trainer_as_a_program_resumes_in_each_allocation(capsys, own, added):
+    code, out, _ = run(capsys, "--dry-run", "--", "-m", "hpcai.train", "--epochs", "50", *own)
+    assert code == 0
+    assert f"options=({' '.join(['-m hpcai.train --epochs 50', *own])}{added})" in out
+
+
+def test_a_misspelled_command_of_hpcai_is_refused(capsys):
+    code, _, error = run(capsys, "--dry-run", "--", "-m", "hpcai.docter")
+    assert code == 2
+    assert "got hpcai.docter (is doctor meant?)" in error
+    assert run(capsys, "--dry-run", "--", "-m", "hpcai.torch.horovod", "x.py")[0] == 0
+
+
+def test_a_named_site_file_that_is_missing_ends_the_job(monkeypatch, tmp_path):
+    code, _, requeued = script_run(monkeypatch, tmp_path, "exit 0", HPCAI_SITE="typo.sh")
+    assert (code, requeued) == (2, "")

@@ -17,10 +17,10 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from hpcai.comm import votes
-from hpcai.comm.checks import picklable_error
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.message import MESSAGE_BYTES
+from hpcai.comm.pickles import picklable_error
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.core import memory
 from hpcai.core.text import counted, in_bytes

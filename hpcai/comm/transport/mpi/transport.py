@@ -445,11 +445,6 @@ def _free_all(idle: dict[Any, Any]) -> None:
     idle.clear()
 
 
-def ranks_of_color(entries: Sequence[tuple[Any, ...]], color: int | None) -> list[int]:
-    """Return the ranks with this color, ordered by key. entries: each rank's (color, key, ...)."""
-    return [rank for _, rank in sorted((entry[1], rank) for rank, entry in enumerate(entries) if entry[0] == color)]
-
-
 class Family:
     """The state that a transport shares with the transports split from it.
 
