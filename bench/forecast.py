@@ -28,6 +28,7 @@ from hpcai.bench import forecast
 from hpcai.bench.forecast_report import StepForecast
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
+from hpcai.core import strict_json
 from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
 
@@ -106,7 +107,7 @@ def on_hosts(folder: Path, rounds: int) -> None:
                 }
             )
         rows[name] = {key: statistics.median(turn[key] for turn in turns) for key in turns[0]}
-    comm.on_root(lambda: (folder / "hosts.json").write_text(json.dumps({"machine": machine(comm), "rows": rows})))
+    comm.on_root(lambda: (folder / "hosts.json").write_text(strict_json.dumps({"machine": machine(comm), "rows": rows})))
 
 
 def compare(rate: str, folder: Path, rounds: int) -> dict[str, Any]:

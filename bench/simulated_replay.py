@@ -19,6 +19,7 @@ from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import Await, Call, Check, Copy, Fold, Pack, Receive, Schedule, Send, ceil_div
 from hpcai.comm.cost_model import Constants
 from hpcai.comm.layout import NodeLayout
+from hpcai.core import strict_json
 
 PYTHONS = (sys.executable, "/usr/bin/python3")
 """Debian's python3-simgrid is installed for the second."""
@@ -66,7 +67,7 @@ def simulate(tree: FatTree, replays: Sequence[Replay]) -> list[float]:
     if (found := find_simgrid()) is None:
         raise SystemExit("expected a Python with SimGrid, got none; on Debian install python3-simgrid")
     command = [found[0], "-I", str(Path(__file__).with_name("simulated_network.py"))]
-    request = json.dumps({"tree": tree._asdict(), "replays": replays})
+    request = strict_json.dumps({"tree": tree._asdict(), "replays": replays})
     ended = subprocess.run(command, input=request, capture_output=True, text=True, timeout=LIMIT_S)
     if ended.returncode:
         raise SystemExit(f"SimGrid failed: {ended.stderr[-2000:]}")

@@ -193,6 +193,7 @@ OTHERS = (
     *("parts", "collectives", "seconds", "forecast"),
     *("batch-per-rank", "cores-per-rank", "link-gbit", "latency-us", "link-file", "compute-ms", "coding-ms"),
     *("force-reinstall", "no-binary", "no-cache-dir", "mpi-lib-version", "system-site-packages"),  # pip, mpi4py and venv
+    "cpu-bind",  # srun
     # hpcai.serve
     *(
         "stall-s",

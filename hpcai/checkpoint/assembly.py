@@ -31,9 +31,9 @@ WINDOW_BYTES = 1 << 23
 
 
 class Readers(NamedTuple):
-    """The ranks that read together: this rank's index among them, and their number."""
+    """The ranks that read together: this rank's number among them, and their number."""
 
-    index: int
+    rank: int
     size: int
 
 
@@ -70,7 +70,7 @@ def read_share(source: CheckpointReader, array: str, target: FlatLayout, readers
         return _read_dealt(source, array, same, everything, readers, dtype)[0]
     share = np.zeros(target.size, dtype)
     for layout, pieces in source.intersections(target, everything).items():
-        in_turn = Readers((readers.index + layout) % readers.size, readers.size)  # not the same rank for all small layouts
+        in_turn = Readers((readers.rank + layout) % readers.size, readers.size)  # not the same rank for all small layouts
         stored, filled = _read_dealt(source, array, layout, [piece.run for piece in pieces], in_turn, dtype)
         for piece in pieces:
             for rows in piece.source.rows(boxes.within(filled, piece.run.start, piece.run.stop)):
@@ -111,7 +111,7 @@ def dealt(source: CheckpointReader, array: str, layout: int, readers: Readers) -
     for shard, span in spans:
         worthwhile = span.nbytes // max(MIN_PORTION_BYTES, MIN_PORTION_HEADERS * shard.header_bytes)
         counts.append(max(1, min(max_portions, worthwhile)))
-    first, after = (-(-index * sum(counts) // readers.size) for index in (readers.index, readers.index + 1))
+    first, after = (-(-rank * sum(counts) // readers.size) for rank in (readers.rank, readers.rank + 1))
     before = 0
     for (shard, _), count in zip(spans, counts, strict=True):
         own = boxes.overlap(slice(first - before, after - before), slice(0, count))

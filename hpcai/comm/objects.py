@@ -9,7 +9,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import numpy as np
 
@@ -106,7 +106,7 @@ def allgather(transport: Transport, collective: Collective, raw: bytes) -> list[
 def _row_of_extremes(value: Any, combine: Callable[[Any, Any], Any]) -> int:
     """Return the index in EXTREMES; -1 if there is none."""
     for row, (function, kind) in enumerate(EXTREMES):
-        if combine is function and type(value) is kind and abs(value) < MAX_EXTREME:
+        if combine is function and type(value) is kind and -MAX_EXTREME < cast(int, value) < MAX_EXTREME:
             return row
     return -1
 

@@ -40,7 +40,7 @@ def compact(ranks: Sequence[int] | Array) -> Sequence[int]:
 def as_array(ranks: Sequence[int]) -> Array:
     """Return the ranks as a numpy array."""
     if isinstance(ranks, range):
-        return np.arange(ranks.start, ranks.stop, ranks.step, np.intc)
+        return np.arange(ranks.start, ranks.stop, ranks.step, dtype=np.intc)
     return np.asarray(ranks, np.intc)
 
 

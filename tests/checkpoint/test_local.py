@@ -13,7 +13,9 @@ from hpcai.checkpoint import format, manifest, naming, storage
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.checkpoints import resume
+from hpcai.train.loop import fit
 from tests.checkpoint.test_format import SMALL, started
+from tests.nodes import on_nodes
 from tests.train import mutations
 from tests.train.test_loop import options, train
 
@@ -38,7 +40,7 @@ def in_memory(folder):
 def twice(tmp_path_factory):
     """A run's folder with two checkpoints, of steps 3 and 6, and its options."""
     folder = tmp_path_factory.mktemp("twice")
-    train(2, options(folder, *SMALL, "--steps", "6"))
+    on_nodes("ab", lambda comm: fit(options(folder, *SMALL, "--steps", "6"), comm))
     return folder
 
 
@@ -285,7 +287,7 @@ def test_retention_counts_only_real_checkpoints(tmp_path):
     assert sorted(path.name for path in store.iterdir() if path.name.startswith("step-")) == [
         naming.name_of(s) for s in (0, 1, 2, 9, 12)
     ]
-    assert len(list((tmp_path / "elsewhere").iterdir())) == 3
+    assert len(list((tmp_path / "elsewhere").iterdir())) == 2
 
 
 def test_a_folder_that_only_had_shards_without_a_manifest_goes_too_at_a_url(tmp_path):

@@ -20,6 +20,7 @@ from hpcai.train.reporting import summary
 STRICT = {"parse_constant": lambda word: pytest.fail(f"{word} is not JSON")}
 
 OTHERS = {
+    "simulated_network.py",  # runs in the system's Python, without hpcai
     "parser.py",
     "convergence.py",
     "ledger.py",

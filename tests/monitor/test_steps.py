@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError
 from hpcai.monitor.steps import MetricsFile
@@ -93,6 +94,7 @@ def test_a_run_whose_disk_is_full_goes_on_to_its_end(tmp_path, capsys, monkeypat
         flags = ["--hidden", "16", "--batch", "16", "--checkpoint-steps", "0"]
         train(2, options(disk, *flags, "--steps", "5"))
         (disk / "filler").write_bytes(b"x" * (os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize))
+        monkeypatch.setattr(LocalStore, "free_bytes", lambda store: None)  # as with a quota, which shows only in a write
         capsys.readouterr()
         chosen, calls, real = options(disk, *flags, "--steps", "100", "--resume", "auto"), [], resume.save
         monkeypatch.setattr(resume, "save", lambda o, m, progress, s: calls.append(progress.step) or real(o, m, progress, s))

@@ -106,5 +106,5 @@ def test_loading_needs_an_environment_and_the_checkpoint_of_an_agent(tmp_path):
     Embeddings({"user": (2, 2)}, optim.sgd(), comm=threads.alone()).save(tmp_path)
     with pytest.raises(UsageError, match="env: expected a gymnasium environment, got str"):
         rl.load(tmp_path, "CartPole-v1")
-    with pytest.raises(CheckpointError, match="embedding"):
+    with pytest.raises(CheckpointError, match="got tables of hpcai.Embeddings"):
         rl.load(tmp_path, Anything(SPACES))

@@ -178,7 +178,7 @@ def test_resume_skips_a_damaged_checkpoint_and_refuses_another_run(tmp_path, cap
     shard = next(tmp_path.glob("checkpoints/step-*3/shard*"))
     shard.write_bytes(shard.read_bytes()[:-4] + b"junk")
     assert train("ppo", run_dir=tmp_path, resume="auto").history[:2] == first.history[:2]
-    assert "trying an older checkpoint" in capsys.readouterr().err
+    assert "it is skipped" in capsys.readouterr().err
     assert rl.load(tmp_path, envs()).iterations == 3
     for algorithm, more, message in (
         ("evolution", {}, "algorithm"),

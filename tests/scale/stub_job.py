@@ -114,7 +114,7 @@ class StubJob:
             (tree, "broadcast_bytes", self._broadcast_bytes),
             (objects, "allgather", lambda transport, collective, raw: self.allgather_objects(transport, raw)),
         ]
-        wrapped = [
+        wrapped: list[tuple[Any, str, Any]] = [
             (NativeExecutor, "add", self._add_routine),
             (Communicator, "__init__", self._make_communicator),
             (Communicator, "_execute", self._execute),
@@ -123,8 +123,8 @@ class StubJob:
         with contextlib.ExitStack() as stack:
             for owner, name, stub in replaced:
                 stack.enter_context(mock.patch.object(owner, name, stub))
-            for owner, name, wrapper in wrapped:
-                stack.enter_context(wrapping(owner, name, wrapper))
+            for target in wrapped:
+                stack.enter_context(wrapping(*target))
             yield lambda: Communicator(_StubTransport(self, range(self.ranks), None))
 
     # The functions that the native executor calls.

@@ -123,7 +123,7 @@ def test_no_rank_trains_while_another_saves(tmp_path, clicks, monkeypatch):
 
     monkeypatch.setattr(arrays, "runs", slowly)
     train(2, options(tmp_path, *clicks, "--strategy", "hogwild", "--steps", "30", "--checkpoint-steps", "5"))
-    assert unchanged == [True] * 6
+    assert unchanged == [True] * 7  # the check at the start, and six checkpoints
 
 
 def test_no_rank_learns_while_another_reads_the_checkpoint(tmp_path, clicks):

@@ -45,7 +45,7 @@ NOT_ON_DISK = "checkpoints are still not on disk"
 class Saver:
     """Writes a run's checkpoints into a store. Every rank makes the same calls."""
 
-    def __init__(self, replica: Replica, comm: Communicator, place: Store, keep: int):
+    def __init__(self, replica: Replica, comm: Communicator, place: Store, keep: int | None):
         self.replica = replica
         self.comm = comm
         self._writer = CheckpointWriter(comm, Retention(place, keep))
