@@ -7,6 +7,7 @@ writes that file, and rank 0 commits the checkpoint. Ranks that share no memory 
 from __future__ import annotations
 
 import itertools
+import resource
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ from hpcai.checkpoint.image import Extent, ShardImage
 from hpcai.checkpoint.retention import Retention, require_visible
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.comm import votes
+from hpcai.comm import patience, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, in_bytes, one_line
 from hpcai.core.xp import Array, copy_into
@@ -61,14 +62,18 @@ class CheckpointWriter:
         self.prepare(runs)
         self.copy(runs)
         self.comm.barrier()
-        shard, failure = None, ""
-        if self.image is not None:
+
+        def write() -> tuple[Shard | None, str]:
+            if self.image is None:
+                return None, ""
             try:
-                shard = (self.image.sparse() if sparse else self.image).write(store, name)
+                return (self.image.sparse() if sparse else self.image).write(store, name), ""
             except (OSError, MemoryError) as error:
-                failure = one_line(error)
-        outcome = self.gather(shard, failure)
-        self.comm.on_root(lambda: self.retention.commit_and_prune(manifest._replace(shards=outcome.shards), outcome.failed))
+                return None, one_line(error)
+
+        outcome = self.gather(*patience.on_all(self.comm, write))
+        complete = manifest._replace(shards=outcome.shards)
+        patience.on_root(self.comm, lambda: self.retention.commit_and_prune(complete, outcome.failed))
         return store.path(name)
 
     def prepare(self, runs: Sequence[ArrayRun], layout: int = 0) -> None:
@@ -107,7 +112,8 @@ class CheckpointWriter:
     def require_possible(self, manifest: Manifest, count: int) -> None:
         """Raise CheckpointError, on all ranks, unless the prepared checkpoint can be written and read again.
 
-        manifest: without shards; that of rank 0 counts. count: for how many checkpoints the store must have room.
+        manifest: without shards; that of rank 0 counts. count: for how many checkpoints the store must have room;
+        0 if their size is unknown.
         """
         store = self.retention.store
         shards = self.gather(self.image and self.image.plan.describe(self.image.file), "").shards
@@ -127,8 +133,18 @@ class CheckpointWriter:
                 )
 
         self.comm.on_root(check)
+        if count and isinstance(store, local.LocalStore):
+            self.comm.on_all(self._require_file_size)
         if len(self.comm.layout.nodes) > 1:
             self._try_store([shard._replace(nbytes=1) for shard in shards])
+
+    def _require_file_size(self) -> None:
+        limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+        if self.image is not None and 0 <= limit < self.image.plan.nbytes:
+            raise CheckpointError(
+                f"expected a limit of file size of at least {in_bytes(self.image.plan.nbytes)} for a checkpoint's shard, "
+                f"got {in_bytes(limit)}; run `ulimit -f unlimited` before the launcher"
+            )
 
     def _try_store(self, expected: Sequence[Shard]) -> None:
         """Let each node write a file, which rank 0 must find. Raises: CheckpointError, on all ranks."""

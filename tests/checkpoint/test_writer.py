@@ -2,12 +2,14 @@
 
 import json
 import threading
+import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 import hpcai
-from hpcai.checkpoint import assembly, finding, format, image, manifest, naming, shards, weights
+from hpcai.checkpoint import assembly, finding, format, image, manifest, naming, shards, weights, writer
 from hpcai.checkpoint.assembly import Destination, Readers
 from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.local import LocalStore
@@ -104,6 +106,20 @@ def test_a_writer_plans_again_when_one_rank_has_other_runs(tmp_path):
         assert (arrays["params"] == step).all()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("slow", ["write", "commit"])
+def test_a_store_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_path, slow, monkeypatch):
+    real = getattr(LocalStore, slow)
+    monkeypatch.setattr(LocalStore, slow, lambda *arguments: time.sleep(3) or real(*arguments))
+
+    def program(comm):
+        comm.barrier()
+        comm.limit_waits(2.0)
+        return save(comm, tmp_path)
+
+    assert format.read(threads.run(3, program)[0])[1].arrays["params"].tobytes() == BITS.tobytes()
+
+
 class Reads:
     """Counts the bytes that are read from shards, and notes which ranks open manifests or list folders."""
 
@@ -155,9 +171,12 @@ def test_replicas_that_differ_resume_on_other_ranks_from_their_mean(tmp_path):
         np.testing.assert_allclose(again.whole(f"replica.optimizer.mean.{rank}", 0), own.mean(0), rtol=1e-6, atol=1e-12)
 
 
+LOW_FILE_LIMIT = SimpleNamespace(RLIMIT_FSIZE=1, getrlimit=lambda kind: (2000, 2000))
+
 LIMITS = {
     "the manifest": (manifest, "MAX_VALUES", 100, "could not save a checkpoint: manifest.json would have"),
     "a header": (shards, "MAX_HEADER_BYTES", 100, "shard would have a header of .* expected at most 100: place consecutive"),
+    "a file": (writer, "resource", LOW_FILE_LIMIT, "limit of file size of at least .* got 2 kB; run `ulimit -f"),
     "the disk": (LocalStore, "free_bytes", lambda store: 1000, r"expected room for 1 checkpoint of .* got 1 kB free"),
 }
 

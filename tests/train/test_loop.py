@@ -350,7 +350,7 @@ def test_bad_input_data_is_blamed_on_the_data(tmp_path, monkeypatch):
     from hpcai.data import sources
 
     data = sources.digits()
-    monkeypatch.setattr(sources, "digits", lambda: data._replace(scale=1e300))
+    monkeypatch.setattr(sources, "digits", lambda: data._replace(scale=3e38))
     with pytest.raises(NonFiniteError, match=r"step 1;.*the input data on rank 0; no checkpoint"):
         train(2, options(tmp_path))
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
+from pathlib import Path
 
 from hpcai.comm.launch import host, launcher
 from hpcai.comm.launch.launcher import Launch
+from hpcai.core import node_disk
 from hpcai.core.text import counted
 
 GPU_SUPPORT = "MPICH_GPU_SUPPORT_ENABLED"
@@ -78,10 +81,34 @@ def head_start_s(launched: Launch) -> float:
 def takes_turn(launched: Launch, everywhere: bool = False) -> bool:
     """Return whether this process prints an error of its start. everywhere: whether all ranks are known to have it.
 
-    Rank 0 does so at once. Another node may have the error alone, so its first rank does so
-    if the job still runs after the head start.
+    Rank 0 does so at once. Other ranks may have the error alone, so they do if the job still runs at their turn: the first rank
+    of a node after the head start, and the others after twice as long, unless a rank of their node has printed.
     """
-    if speaks(launched):
-        return True
-    time.sleep(head_start_s(launched))
-    return launched.local_rank == 0 and not everywhere
+    if not speaks(launched):
+        is_late = launched.local_rank > 0 and not everywhere
+        time.sleep(head_start_s(launched) * (2 if is_late else 1))
+        if everywhere or (is_late and _has_node_printed()):
+            return False
+    _note_printing()
+    return True
+
+
+def _printed_mark() -> Path | None:
+    """Return the file that names the parent of the process that last printed an error of its start on this node."""
+    folder = node_disk.scratch_folder()
+    return None if folder is None else folder / "start-error"
+
+
+def _note_printing() -> None:
+    with contextlib.suppress(OSError):
+        if mark := _printed_mark():
+            mark.write_text(str(os.getppid()))
+
+
+def _has_node_printed() -> bool:
+    """Return whether a process with the same parent, which is the launcher's daemon on this node, has just printed."""
+    with contextlib.suppress(OSError):
+        if mark := _printed_mark():
+            is_recent = time.time() - mark.stat().st_mtime < 3 * MAX_HEAD_START_S
+            return is_recent and mark.read_text() == str(os.getppid())
+    return False

@@ -1,7 +1,9 @@
 """Starts that cannot work. PALS, Flux and Cray's MPI are stood in for by their documented variables and names."""
 
+import functools
 import subprocess
 import sys
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -42,12 +44,21 @@ def test_one_process_of_pals_refuses_though_none_knows_the_size(per_node, speake
     assert [rank for rank in range(8) if launched(rank).size > 1 and mismatch.speaks(launched(rank))] == speakers
 
 
-@pytest.mark.parametrize("everywhere, printing", [(False, [0, 4]), (True, [0])])
-def test_an_error_of_the_start_is_printed_by_rank_0_and_later_once_a_node(monkeypatch, everywhere, printing):
-    naps = []
-    monkeypatch.setattr(mismatch, "time", SimpleNamespace(sleep=naps.append))
-    assert [rank for rank in range(8) if mismatch.takes_turn(Launch("srun", rank, 8, 4, rank % 4), everywhere)] == printing
-    assert naps == [1.25] * 7
+@pytest.mark.parametrize(
+    "failing, everywhere, printing",
+    [(range(8), False, [0, 4]), (range(8), True, [0]), ([1, 2, 3], False, [1]), ([3, 4, 5], False, [3, 4])],
+)
+def test_an_error_of_the_start_is_printed_by_rank_0_and_later_once_a_node(monkeypatch, tmp_path, failing, everywhere, printing):
+    naps, printed = {}, []
+    for rank in failing:
+        monkeypatch.setenv("TMPDIR", str(tmp_path / f"node{rank // 4}"))
+        (tmp_path / f"node{rank // 4}").mkdir(0o700, exist_ok=True)
+        nap = functools.partial(naps.__setitem__, rank)
+        monkeypatch.setattr(mismatch, "time", SimpleNamespace(sleep=nap, time=time.time))
+        if mismatch.takes_turn(Launch("srun", rank, 8, 4, rank % 4), everywhere):
+            printed.append(rank)
+    assert printed == printing
+    assert naps == {rank: 1.25 if everywhere or rank == 4 else 2.5 for rank in failing if rank}
 
 
 @pytest.mark.parametrize(
