@@ -189,6 +189,13 @@ def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
     assert threads.run(size, program, codec) == whole
 
 
+class InTurn(SilentRank):
+    """Each array has arrived before the next one is taken."""
+
+    def exchange_each(self, arrays, own):
+        return (self.allgather(own(self.alltoall(x))) for x in arrays)
+
+
 class Travelling(SilentRank):
     """Arrays are under way until the next one was taken, and must not change meanwhile; threads copy what they send at once."""
 
@@ -211,7 +218,7 @@ class Travelling(SilentRank):
 @pytest.mark.parametrize("way", [by_gather, by_scatter])
 def test_buffers_in_flight_are_not_written(way):
     reducer, x = way(quantize.int8()), data(0, 9 * PIECE + 7)
-    expected = reducer.reduce(x.copy(), SilentRank(1, 3), reducer.init(x)).mean
+    expected = reducer.reduce(x.copy(), InTurn(1, 3), reducer.init(x)).mean
     assert (reducer.reduce(x.copy(), Travelling(1, 3), reducer.init(x)).mean == expected).all()
 
 
