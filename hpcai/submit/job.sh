@@ -237,12 +237,26 @@ forward_signal() {
     if [[ -n $child ]]; then kill -USR1 "$child" 2>/dev/null; fi
 }
 
+# Bash's wait loses the exit code of a child that ends just as a signal arrives, and then waits for
+# any other child. So look for the end first, and pause by a builtin, which lets traps run.
+await_child() { # set code to the exit code of child
+    local silent
+    exec {silent}<> <(:)
+    while kill -0 "$child" 2>/dev/null; do
+        read -r -t 0.1 -u "$silent"
+    done
+    exec {silent}<&-
+    wait "$child"
+    code=$?
+    child=
+}
+
 run_ranks() { # COMMAND: run it on all ranks, and set code
     if [[ -n $signals ]]; then
         requeue "asked to leave before $work had begun"
         exit 85
     fi
-    local logged ended first shield=()
+    local logged first shield=()
     # PBS sends TERM to all processes of the job, and mpirun would kill the ranks before their checkpoint.
     if [[ $scheduler == pbs && $launcher == mpirun ]] && env --block-signal=TERM true 2>/dev/null; then
         shield=(env --block-signal=TERM)
@@ -254,15 +268,7 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
     "${shield[@]}" "${launch[@]}" "$@" &
     child=$!
     if [[ -n $signals ]]; then kill -USR1 "$child"; fi
-    code=127
-    while kill -0 "$child" 2>/dev/null; do # a signal interrupts wait
-        wait "$child"
-        code=$?
-    done
-    wait "$child"
-    ended=$?
-    child=
-    if [[ $ended != 127 ]]; then code=$ended; fi
+    await_child
 
     # When a rank exits with 85 or an error, srun and PALS terminate the slower ones and return
     # their signal. The first message about a rank's end has the code.

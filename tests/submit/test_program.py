@@ -1,6 +1,10 @@
 """hpcai.submit with a user's own program, and the limit of tasks that run at once."""
 
+import os
 import signal
+import subprocess
+import time
+from pathlib import Path
 
 import pytest
 
@@ -121,3 +125,31 @@ def test_a_misspelled_command_of_hpcai_is_refused(capsys):
 def test_a_named_site_file_that_is_missing_ends_the_job(monkeypatch, tmp_path):
     code, _, requeued = script_run(monkeypatch, tmp_path, "exit 0", HPCAI_SITE="typo.sh")
     assert (code, requeued) == (2, "")
+
+
+ENDS_ON_A_SIGNAL = """
+eval "$1"
+trap 'forward_signal USR1' USR1
+sleep 60 >/dev/null & # as the timer under PBS
+timer=$!
+sleep 60 >/dev/null &
+child=$!
+echo $child
+await_child
+kill $timer
+exit $code
+"""
+
+
+@pytest.mark.slow
+def test_the_exit_code_of_a_launcher_that_ends_just_as_the_job_is_signalled_is_kept():
+    functions = Path(script.__file__).with_name("job.sh").read_text()
+    for attempt in range(20):
+        command = ["bash", "-c", ENDS_ON_A_SIGNAL, "job", functions]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as job:
+            child = int(job.stdout.readline())
+            time.sleep(0.02)
+            os.kill(child, signal.SIGKILL)
+            time.sleep(attempt * 1e-5)
+            job.send_signal(signal.SIGUSR1)
+            assert job.wait(30) == 128 + signal.SIGKILL
