@@ -363,7 +363,7 @@ def one_shard(path):
 SPOILS = {
     "shard changed": (
         lambda p: one_shard(p).write_bytes(one_shard(p).read_bytes()[:-1] + b"?"),
-        r"shard-00000-of-00001.safetensors differs from its checksum, in optimizer.square\[0:",
+        r"shard-00000-of-00001.safetensors differs from its checksum, in params\[0:",
     ),
     "shard cut": (lambda p: one_shard(p).write_bytes(one_shard(p).read_bytes()[:-1]), "shard-00000-of-00001.* is cut short"),
     "shard empty": (lambda p: one_shard(p).write_bytes(b""), "is cut short"),

@@ -10,6 +10,7 @@ import pytest
 from hpcai.checkpoint import finding, format, naming, rank_shards, storage
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.comm.layout import NodeLayout
+from hpcai.parallel import stages
 from hpcai.reduce import by_node
 from hpcai.reduce.counting import bytes_between_nodes
 from hpcai.train.checkpoints import resume
@@ -72,7 +73,9 @@ def saved_again(hosts, chosen, step, folder):
         ("aaaabbcc", "int8 --mesh pp=2"),
     ],
 )
-def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, hosts, choice):
+def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, hosts, choice, monkeypatch):
+    timed = stages._time  # whose seconds would cut the two runs' pipelines differently
+    monkeypatch.setattr(stages, "_time", lambda *part, **how: (1.0, timed(*part, **how)[1]))
     flags = [*FLAGS, "--compress", *choice.split()]
     train(hosts, options(tmp_path, *flags, "--steps", "8", run="whole"))
     train(hosts, options(tmp_path, *flags, "--steps", "4", run="cut"))
