@@ -163,7 +163,9 @@ class StepRehearsal:
         role = self.replica.role._replace(portion=(comm.rank, comm.size))
         reader = dataclasses.replace(self.replica, strategy=self.replica.strategy._replace(role=lambda state: role))
         options = dataclasses.replace(self._options, batch=self.samples * comm.size)
-        x, target, _ = batch_of(self._dataset, options, reader, 0, sample_buffer(self._dataset, self.samples, reader))
+        buffer = sample_buffer(self._dataset, self.samples, reader)
+        first_step = 0
+        x, target, _ = batch_of(self._dataset, options, reader, first_step, buffer)
         is_timed = self._speed.computing_s is None and len(x) > 0
         index = np.arange(self.samples if is_timed else 0) % max(1, len(x))
         return x[index], target[index]

@@ -17,6 +17,7 @@ from hpcai.checkpoint.contents import FlatLayout, Shard
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.shards import StoredRun, name_and_copy
 from hpcai.comm import votes
+from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace, to_library
 
@@ -111,7 +112,9 @@ def dealt(source: CheckpointReader, array: str, layout: int, readers: Readers) -
     for shard, span in spans:
         worthwhile = span.nbytes // max(MIN_PORTION_BYTES, MIN_PORTION_HEADERS * shard.header_bytes)
         counts.append(max(1, min(max_portions, worthwhile)))
-    first, after = (-(-rank * sum(counts) // readers.size) for rank in (readers.rank, readers.rank + 1))
+    portions = sum(counts)
+    first = ceil_div(readers.rank * portions, readers.size)
+    after = ceil_div((readers.rank + 1) * portions, readers.size)
     before = 0
     for (shard, _), count in zip(spans, counts, strict=True):
         own = boxes.overlap(slice(first - before, after - before), slice(0, count))

@@ -67,7 +67,10 @@ def is_header(raw: bytes, runs: Sequence[StoredRun]) -> bool:
 
 def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) -> None:
     """Check that a shard's file name and layout belong to its rank, and that its runs fill the file; add the runs to `into`."""
-    rank, ranks, mesh, file = shard["rank"], meta["ranks"], meta["mesh"], shard["file"]
+    rank = shard["rank"]
+    file = shard["file"]
+    ranks = meta["ranks"]
+    mesh = meta["mesh"]
     if rank >= ranks:
         raise SchemaError(f"is {rank}, of {counted(ranks, 'rank')}", f"{field}.rank")
     if file != naming.shard(rank, ranks):

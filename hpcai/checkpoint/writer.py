@@ -19,6 +19,7 @@ from hpcai.checkpoint.retention import Retention, require_visible
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm import patience, votes
+from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, in_bytes, one_line
 from hpcai.core.xp import Array, copy_into
@@ -205,7 +206,7 @@ def _node_memory(node: Communicator, nbytes: int) -> Array | None:
         return _private_memory(nbytes)
     if not node.shares_memory:
         return None
-    pages = -(-nbytes // (node.size * local.ALIGNED))
+    pages = ceil_div(nbytes, node.size * local.ALIGNED)
     return node.transport.shared(pages * local.ALIGNED)
 
 

@@ -207,7 +207,8 @@ def _stop_listening(listener: socket.socket) -> None:
 
 def _is_same_user(connection: socket.socket) -> bool:
     """Return whether the peer is a process of this user. Abstract sockets have no permissions."""
-    _, user, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _process, user, _group = _CREDENTIALS.unpack(credentials)
     return bool(user == os.geteuid())
 
 

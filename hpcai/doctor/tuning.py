@@ -12,6 +12,7 @@ import numpy as np
 from hpcai.comm import cost_model
 from hpcai.comm.algorithms.table import SHORT, WorldShape
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.levels import has_two_levels
 from hpcai.comm.protocols import is_encrypted
 from hpcai.comm.transport.shared_memory import staging
 
@@ -117,11 +118,15 @@ def runnable(comm: Communicator) -> list[str]:
     if comm.size == 1:
         return []
     names = ["node"] if comm.shares_memory else []
-    two_levels = len(comm.layout.nodes) > 1 and comm.layout.largest > 1
-    library = hasattr(comm.transport, "library_allreduce") and not is_encrypted(comm.transport)
+    two_levels = has_two_levels(comm.layout)
     if not two_levels or comm.size <= MAX_RING_RANKS:
         names.append("ring")
-    return [*names, "halving_doubling", *(["hierarchical"] if two_levels else []), *(["mpi"] if library else [])]
+    names.append("halving_doubling")
+    if two_levels:
+        names.append("hierarchical")
+    if hasattr(comm.transport, "library_allreduce") and not is_encrypted(comm.transport):
+        names.append("mpi")
+    return names
 
 
 def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tuple[int, str, float]]:

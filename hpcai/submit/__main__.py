@@ -190,16 +190,18 @@ def _submit(args: argparse.Namespace, words: list[str]) -> int:
     _check_combination(args)
     if not args.dry_run:
         scheduler.require()
-    job, stem, text, notes = _program(args, words) if _is_program(words) else _training(args, words)
+    prepare = _program if _is_program(words) else _training
+    submission = prepare(args, words)
     if args.dry_run:
-        _print(text)
+        _print(submission.text)
         return 0
 
-    scheduler.trial(job, text)
+    job = submission.job
+    scheduler.trial(job, submission.text)
     folder = Path(str(job.folder))
-    with _written(folder / f"{stem}{scheduler.suffix}", text) as path:
+    with _written(folder / f"{submission.stem}{scheduler.suffix}", submission.text) as path:
         number, address = scheduler.enqueue(path)
-    for note in dict.fromkeys([*notes, *scheduler.caveats(job)]):
+    for note in dict.fromkeys([*submission.notes, *scheduler.caveats(job)]):
         _say(note)
     log = f"{args.scheduler}-{number}"
     logs = [folder / f"{log}_{task}.log" for task in range(len(job.tasks))] or [folder / f"{log}.log"]
