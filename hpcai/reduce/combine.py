@@ -38,7 +38,7 @@ MAX_CODED_IN_TURN = 8
 """Up to this many ranks or nodes, `by_scatter` calls the codec for each one's chunk."""
 
 SHORT_CHUNK = 1 << 16
-"""For chunks of up to this many elements, calls from Python take longer than the copies that coding all at once needs."""
+"""Chunks of up to this many elements are coded all at once, which trades calls from Python for copies. It is an estimate."""
 
 MAX_GATHERING = 2
 """Up to this many ranks or nodes, gathering payloads sends no more bytes than scattering them."""
