@@ -250,6 +250,8 @@ def test_residuals_are_restored_on_another_mesh(tmp_path, text):  # noqa: F811
         threads.run(ranks, program)
         after = format.read(tmp_path / "again" / naming.name_of(6))[1].arrays
         assert len(after["memories"]) == dp
+        for name in ("params", "optimizer.mean"):  # both tensor ranks have stored the norms, which must count once
+            np.testing.assert_array_equal(after[name], before[name], err_msg=f"{name} on {mesh}")
         whole = arena.layout(
             {n: tuple(s) for n, s in format.read(resume.newest(tmp_path / "run"))[1].meta["identity"]["parameters"]}
         )

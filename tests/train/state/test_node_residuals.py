@@ -136,7 +136,7 @@ def test_another_layout_or_codec_keeps_the_total_residual(tmp_path, before, choi
     expected = total(final(tmp_path))
     assert np.abs(expected).max() > 1e-3
     others = [(hosts, choice) for hosts in ("a", "aaaa", "abab", "aaab", "abcabca", "abcdd")]
-    others += [("aabb", "powersgd:2"), ("aabbcc", "topk:0.1"), ("aaaabbcc", "int8 --mesh pp=2")]
+    others += [("aabb", MIXED), ("aabb", "powersgd:2"), ("aabbcc", "topk:0.1"), ("aaaabbcc", "int8 --mesh pp=2")]
     for i, (hosts, after) in enumerate(others):
         chosen = options(tmp_path, *FLAGS, "--compress", *after.split(), "--steps", "3", "--resume", "auto")
         np.testing.assert_allclose(total(saved_again(hosts, chosen, 3, tmp_path / str(i))), expected, atol=1e-7, err_msg=hosts)
