@@ -95,15 +95,19 @@ def checkpoint(retention: Retention, step: int) -> str | None:
     return None
 
 
-def better_epoch(history: Sequence[Mapping[str, Any]], options: Options) -> str:
-    """Describe an earlier epoch whose loss on held-out samples was clearly lower than the last; empty if there is none."""
+def better_epoch(history: Sequence[Mapping[str, Any]], options: Options, first_epoch: int = 1) -> str:
+    """Describe an earlier epoch whose loss on held-out samples was clearly lower than the last; empty if there is none.
+
+    first_epoch: the number of the epoch with which `history` begins.
+    """
     name = "validation_loss" if history and "validation_loss" in history[-1] else "test_loss"
     losses = [record.get(name, math.inf) for record in history]
     if options.keep_best is not None or not losses or not 0 < min(losses) * (1 + CLEARLY_BETTER) < losses[-1]:
         return ""
     remedy = f"{'--validation 0.1 ' * (name == 'test_loss')}--keep-best validation_loss keeps the best epoch's checkpoint"
     best = min(losses)
-    return f"epoch {losses.index(best) + 1:,} was better: {name.replace('_', ' ')} {best:.4f}, now {losses[-1]:.4f}; {remedy}"
+    epoch = first_epoch + losses.index(best)
+    return f"epoch {epoch:,} was better: {name.replace('_', ' ')} {best:.4f}, now {losses[-1]:.4f}; {remedy}"
 
 
 def stop_reason(progress: Progress) -> str:

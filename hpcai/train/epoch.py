@@ -198,7 +198,7 @@ def _early_stopping_summary(run: TrainingRun) -> dict[str, Any]:
             summary["best"]["checkpoint"] = run.comm.on_root(lambda: early_stopping.checkpoint(run.saver.retention, step))
     if early_stopping.patience_exhausted(progress, options):
         summary["stopped_early"] = early_stopping.stop_reason(progress)
-    if better := early_stopping.better_epoch(progress.history, options):
+    if better := early_stopping.better_epoch(progress.history, options, progress.omitted_epochs + 1):
         summary["overfitting"] = better
     return summary
 

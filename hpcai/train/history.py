@@ -10,6 +10,9 @@ from typing import Any, NamedTuple
 
 from hpcai.core.xp import Array
 
+MAX_STORED_METRICS = 300_000
+"""A checkpoint keeps the records of the newest epochs, up to this many numbers. More would not fit into its manifest."""
+
 
 @dataclass
 class Progress:
@@ -17,7 +20,7 @@ class Progress:
 
     best: the best epoch; waited: the number of epochs since then (see early_stopping.py). parents: the checkpoints from which the
     run started or resumed, with their relation to the run, digest and path. privacy: the ledger of a private run (see
-    private/ledger.py).
+    private/ledger.py). omitted_epochs: the epochs before `history`, for whose records a checkpoint had no room.
     """
 
     step: int = 0
@@ -28,6 +31,12 @@ class Progress:
     waited: int = 0
     parents: list[dict[str, Any]] = field(default_factory=list)
     privacy: dict[str, Any] | None = None
+    omitted_epochs: int = 0
+
+    @property
+    def epochs(self) -> int:
+        """The number of finished epochs."""
+        return self.omitted_epochs + len(self.history)
 
     @property
     def initial_loss(self) -> float | None:
@@ -53,8 +62,13 @@ class Progress:
 
     def fields(self) -> dict[str, Any]:
         """Return the progress as JSON for a manifest, without parents. JSON has no NaN or infinity, so these become text."""
-        fields = dataclasses.asdict(self) | {"history": [_plain(record) for record in self.history]}
+        max_records = MAX_STORED_METRICS // max(map(len, self.history), default=1)
+        kept = self.history[-max_records:]
+        fields = dataclasses.asdict(dataclasses.replace(self, history=[], omitted_epochs=self.epochs - len(kept)))
+        fields["history"] = [_plain(record) for record in kept]
         del fields["parents"]
+        if not fields["omitted_epochs"]:
+            del fields["omitted_epochs"]
         if self.privacy is None:
             del fields["privacy"]
         return fields | {"best": None if self.best is None else _plain(self.best)}

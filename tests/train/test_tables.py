@@ -317,6 +317,7 @@ def test_a_run_says_when_an_earlier_epoch_was_better():
     assert early_stopping.better_epoch(history, options).startswith(
         "epoch 2 was better: test loss 0.4000, now 0.6000; --validation"
     )
+    assert early_stopping.better_epoch(history, options, first_epoch=101).startswith("epoch 102 was better")
     assert early_stopping.better_epoch(history[:3], options) == ""
 
 

@@ -146,7 +146,7 @@ def _rebuild(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]
     _require_shards(run, {rank for report in reports for rank in report.shards})
     _align_step(run, reports)
     # The longest history counts, and of equally long ones the lowest rank's.
-    _, negated_rank = comm.allreduce_object((len(run.progress.history), -comm.rank), max)
+    _, negated_rank = comm.allreduce_object((run.progress.epochs, -comm.rank), max)
     progress = Progress(**comm.broadcast_object(dataclasses.asdict(run.progress), -negated_rank))
     if progress.privacy is not None:
         ledger.count_repetition(progress.privacy)

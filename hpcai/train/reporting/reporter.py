@@ -218,7 +218,7 @@ class Reporter:
         """Report an epoch by its record (see Progress)."""
         if self.silent:
             return
-        accuracy, number = record["test_accuracy"], len(self.progress.history)
+        accuracy, number = record["test_accuracy"], self.progress.epochs
         score = f"test loss {record['test_loss']:.4f}" + ("" if accuracy is None else f"   test accuracy {accuracy:.4f}")
         if "validation_loss" in record:
             score += f"   validation loss {record['validation_loss']:.4f}"

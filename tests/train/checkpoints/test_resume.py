@@ -2,11 +2,14 @@
 
 import gzip
 import json
+import re
 
 import pytest
 
+from hpcai.checkpoint import finding, manifest
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError
+from hpcai.train import history
 from hpcai.train.checkpoints import resume
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
@@ -166,3 +169,37 @@ def test_an_epochs_record_is_of_its_own_samples():
         assert record == {"step": progress.step, "loss": 1.0, "test_loss": 0.5}
         progress.close_epoch(record)
     assert (progress.step, progress.loss_sum, progress.samples) == (4, 0.0, 0)
+
+
+def test_a_run_counts_its_epochs_on_when_a_checkpoint_omits_the_first_records(tmp_path, monkeypatch, capsys):
+    data = table(tmp_path / "one.csv", ROWS)
+
+    def epoch_losses(folder, steps):
+        return train(folder, data, steps, "--auto-options", "")["epoch_losses"]
+
+    whole = epoch_losses(tmp_path / "whole", 30)
+    assert len(whole) == 10
+
+    monkeypatch.setattr(history, "MAX_STORED_METRICS", 10)  # two records
+    epoch_losses(tmp_path, 15)
+    epoch_losses(tmp_path, 24)
+    capsys.readouterr()
+    assert epoch_losses(tmp_path, 30) == whole[-4:]
+    assert re.findall(r"^epoch +(\d+)/", capsys.readouterr().err, re.MULTILINE) == ["9", "10"]
+    stored = Progress.of(finding.newest(str(tmp_path / "run")).meta["progress"])
+    assert (stored.omitted_epochs, [record["step"] for record in stored.history]) == (8, [27, 30])
+
+
+@pytest.mark.parametrize(
+    "further", [(), ("validation_loss", "validation_accuracy", "weight_norm", "test_mae", "test_rmse", "test_r2")]
+)
+def test_the_records_of_200_000_epochs_leave_room_for_thousands_of_nodes(further):
+    longest_number = -1.2345678901234567e-100
+    metrics = dict.fromkeys(("loss", "test_loss", "test_accuracy", *further), longest_number)
+    progress = Progress(10**12, [{"step": 10**9 + epoch, **metrics} for epoch in range(200_000)])
+    fields = progress.fields()
+    raw = manifest.write({"progress": fields, "shards": []})
+    assert manifest.LARGEST_BYTES - len(raw) > 5000 * 400
+    assert manifest.MAX_VALUES - manifest._values(raw) > 5000 * (12 + 4 * 11)
+    assert Progress.of(fields).epochs == 200_000
+    assert fields["history"][-1] == progress.history[-1]
