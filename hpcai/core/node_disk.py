@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import re
 import stat
 import time
 from collections.abc import Iterator
 from pathlib import Path
+
+MOUNTS = Path("/proc/self/mounts")
 
 SHARED_FILE_SYSTEMS = ("nfs", "lustre", "gpfs", "beegfs", "ceph", "cifs", "dvs", "fuse.", "panfs", "wekafs")
 """How the types of file systems begin that other nodes may see too."""
@@ -22,21 +25,20 @@ COMPILE_WAIT_S = 60.0
 """How long a process waits for another that compiles the same code. After that it compiles too."""
 
 
-def is_shared(folder: Path, mounts: Path = Path("/proc/self/mounts")) -> bool:
-    """Return whether a folder is on a file system that other nodes may see; False if that is unknown."""
+def file_system(path: Path, mounts: Path = MOUNTS) -> str:
+    """Return the kernel's name of the file system that holds a path, such as "lustre"; empty if it is unknown."""
     try:
-        lines = mounts.read_text(errors="surrogateescape").splitlines()
+        entries = re.findall(r"^\S+ (\S+) (\S+)", os.fsdecode(mounts.read_bytes()), re.MULTILINE)
     except OSError:
-        return False
-    types = {}
-    for line in lines:
-        _, mount_point, file_system, *_ = line.split(" ")
-        types[mount_point.replace("\\040", " ")] = file_system
-    real = Path(os.path.realpath(folder))
-    for parent in (real, *real.parents):
-        if str(parent) in types:
-            return types[str(parent)].startswith(SHARED_FILE_SYSTEMS)
-    return False
+        return ""
+    kinds = {Path(point.replace("\\040", " ")): kind for point, kind in entries}  # a later mount hides an earlier one
+    real = Path(os.path.realpath(path))
+    return next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
+
+
+def is_shared(folder: Path, mounts: Path = MOUNTS) -> bool:
+    """Return whether a folder is on a file system that other nodes may see; False if that is unknown."""
+    return file_system(folder, mounts).startswith(SHARED_FILE_SYSTEMS)
 
 
 def private_path(parent: Path) -> Path:

@@ -6,7 +6,6 @@ Each check is a function from facts to a verdict. One rank of each node gathers 
 from __future__ import annotations
 
 import os
-import re
 import resource
 import socket
 import sys
@@ -18,6 +17,7 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host, launcher, topology
 from hpcai.comm.watchdog.watch import ASKERS
+from hpcai.core.node_disk import file_system
 from hpcai.core.text import counted, in_bytes
 from hpcai.doctor import fabric
 from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
@@ -35,8 +35,8 @@ SLOW_IMPORTS_S = 10.0
 MANY_RANKS = 512
 """From so many ranks on, imports from a shared file system get advice even if they were fast this time."""
 
-SHARED_FILE_SYSTEMS = ("lustre", "gpfs", "nfs", "dvs", "beegfs", "panfs", "ceph", "wekafs", "cifs", "fuse.glusterfs", "fuse.daos")
-"""How the kernel's names of network file systems begin."""
+NETWORK_MOUNTS = ("lustre", "gpfs", "nfs", "dvs", "beegfs", "panfs", "ceph", "wekafs", "cifs", "fuse.glusterfs", "fuse.daos")
+"""How the kernel's names of network file systems begin. Other FUSE mounts may be a container's image."""
 
 STAGING = (
     "copy the environment to the nodes' own disks: `export HPCAI_STAGE=/tmp` in slurm/site.sh, or `python -m hpcai.stage /tmp`"
@@ -145,19 +145,8 @@ def imports(seconds: float, slowest_host: str, kind: str, ranks: int) -> Verdict
     """Describe the time before MPI started on the slowest rank. kind: the file system of its Python environment."""
     took = f"took {seconds:.1f} s on the slowest rank ({slowest_host})" if seconds else "were not timed"
     text = f"{took}, from {kind or 'an unknown file system'}"
-    if kind.startswith(SHARED_FILE_SYSTEMS) and (seconds >= SLOW_IMPORTS_S or ranks >= MANY_RANKS):
+    if kind.startswith(NETWORK_MOUNTS) and (seconds >= SLOW_IMPORTS_S or ranks >= MANY_RANKS):
         return f"{text}; {STAGING}", seconds < SLOW_IMPORTS_S
     if seconds >= SLOW_IMPORTS_S:
         return f"{text}; if that lies on a shared file system, as a container's image may, {STAGING}", True
     return text, True
-
-
-def file_system(path: Path, mounts: Path = Path("/proc/self/mounts")) -> str:
-    """Return the kernel's name of the file system that holds a path, such as "lustre"; empty if it is unknown."""
-    try:
-        entries = re.findall(r"^\S+ (\S+) (\S+)", os.fsdecode(mounts.read_bytes()), re.MULTILINE)
-    except OSError:
-        return ""
-    kinds = {Path(point.replace("\\040", " ")): kind for point, kind in entries}  # a later mount hides an earlier one
-    path = path.resolve()
-    return next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")

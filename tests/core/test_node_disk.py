@@ -43,6 +43,14 @@ def test_a_folder_that_others_could_fill_is_not_used(tmp_path, monkeypatch, faul
     assert node_disk.scratch_folder() == Path("/tmp", NAME)
 
 
+def test_the_file_system_of_a_path(tmp_path):
+    mounts = tmp_path / "mounts"
+    mounts.write_text("/dev/a / ext4 rw 0 0\nx /my\\040home autofs rw 0 0\n10.0.0.1:/h /my\\040home lustre rw 0 0\n")
+    assert node_disk.file_system(Path("/my home/env"), mounts) == "lustre"
+    assert node_disk.file_system(Path("/my homework"), mounts) == "ext4"
+    assert node_disk.file_system(Path("/"), tmp_path / "absent") == ""
+
+
 def test_the_nearest_mount_decides_whether_a_folder_is_shared(tmp_path):
     mounts = tmp_path / "mounts"
     mounts.write_text("a / ext4 rw 0 0\nb /my\\040work lustre rw 0 0\nc /my\\040work/ssd xfs rw 0 0\nd /homes nfs4 rw 0 0\n")

@@ -3,7 +3,6 @@
 import functools
 import resource
 import threading
-from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -204,14 +203,6 @@ def test_slow_imports(seconds, kind, ranks, advises, ok):
     text, verdict = site.imports(seconds, "n17", kind, ranks)
     assert text.startswith(f"took {seconds}.0 s on the slowest rank (n17), from {kind}")
     assert ("HPCAI_STAGE" in text, verdict) == (advises, ok)
-
-
-def test_the_file_system_of_a_path(tmp_path):
-    mounts = tmp_path / "mounts"
-    mounts.write_text("/dev/a / ext4 rw 0 0\nx /my\\040home autofs rw 0 0\n10.0.0.1:/h /my\\040home lustre rw 0 0\n")
-    assert site.file_system(Path("/my home/env"), mounts) == "lustre"
-    assert site.file_system(Path("/my homework"), mounts) == "ext4"
-    assert site.file_system(Path("/"), tmp_path / "absent") == ""
 
 
 @pytest.mark.parametrize("size", [200, 16384])
