@@ -14,7 +14,7 @@ from typing import NamedTuple
 from hpcai.checkpoint import image, local, naming
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.contents import Manifest, Shard
-from hpcai.checkpoint.image import Extent, ShardImage
+from hpcai.checkpoint.image import Extent, ShardImage, ShardPlan
 from hpcai.checkpoint.retention import Retention, require_visible
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
@@ -34,6 +34,13 @@ class Outcome(NamedTuple):
 
     shards: list[Shard]
     failed: list[tuple[int, str]]
+
+
+class NodePlan(NamedTuple):
+    """A node's file, which only its first rank knows. offsets: for each rank, the byte at which each of its extents lies."""
+
+    shard: ShardPlan
+    offsets: list[list[int]]
 
 
 class CheckpointWriter:
@@ -166,20 +173,9 @@ class CheckpointWriter:
 
     def _allocate(self, node: Communicator, extents: list[Extent]) -> None:
         """Make the shard of this node, or of this rank if there is no shared memory for it. Collective on the node."""
-        by_rank = node.gather_object(extents)
-        plans = []
-
-        def plan_for_node() -> tuple[int, list[list[int]]]:
-            """Return the bytes of the file, and the offsets of each rank's extents."""
-            assert by_rank is not None
-            if not any(by_rank):
-                return 0, []
-            plan, offsets = image.plan([extent for of_rank in by_rank for extent in of_rank])
-            plans.append(plan)
-            remaining = iter(offsets)
-            return plan.nbytes, [list(itertools.islice(remaining, len(of_rank))) for of_rank in by_rank]
-
-        nbytes, offsets = node.on_root(plan_for_node)
+        by_rank = node.gather_object(extents) or []
+        planned = node.on_all(lambda: _plan_for_node(by_rank))
+        nbytes, offsets = node.broadcast_object((planned.shard.nbytes, planned.offsets) if planned else (0, []))
         if not nbytes:
             self._offsets = []
             return
@@ -188,9 +184,10 @@ class CheckpointWriter:
             self._allocate_alone(extents)
             return
         self._offsets = offsets[node.rank]
-        if node.rank == 0:
+        if planned is not None:
             layout = self.comm.layout
-            self.image = ShardImage(naming.shard(layout.node_of(self.comm.rank), len(layout.nodes)), plans[0], self.memory)
+            file = naming.shard(layout.node_of(self.comm.rank), len(layout.nodes))
+            self.image = ShardImage(file, planned.shard, self.memory)
 
     def _allocate_alone(self, extents: list[Extent]) -> None:
         self._offsets = []
@@ -198,6 +195,15 @@ class CheckpointWriter:
             plan, self._offsets = image.plan(extents)
             self.memory = _private_memory(plan.nbytes)
             self.image = ShardImage(naming.shard(self.comm.rank, self.comm.size), plan, self.memory)
+
+
+def _plan_for_node(by_rank: Sequence[Sequence[Extent]]) -> NodePlan | None:
+    """Return the plan of one file for these ranks' extents; None if there are none."""
+    if not any(by_rank):
+        return None
+    shard, offsets = image.plan([extent for of_rank in by_rank for extent in of_rank])
+    remaining = iter(offsets)
+    return NodePlan(shard, [list(itertools.islice(remaining, len(of_rank))) for of_rank in by_rank])
 
 
 def _node_memory(node: Communicator, nbytes: int) -> Array | None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from hpcai.checkpoint.shards import checksum
+from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference.predictor import Tally
 from hpcai.inference.rows import CsvStyle
@@ -76,7 +77,7 @@ class FolderStore:
         self.old_identity = _file_identity(self.output)
         self.folder = self.output.with_name(f".{output.name}.{checksum(json.dumps(identity).encode())[:16]}")
         self.claims = self.folder
-        self._teams = -(-replicas // TEAM_REPLICAS)
+        self._teams = ceil_div(replicas, TEAM_REPLICAS)
         self._team = replica % self._teams
 
     def begin(self) -> tuple[set[int], Path]:

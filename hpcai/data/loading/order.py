@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.core.xp import Array
 from hpcai.data.node_cache import once_per_node
 from hpcai.data.sharding import shuffled
@@ -60,8 +61,8 @@ def _window_bounds(rows: Array, sizes: Array, blocks: Array, window: int, bytes_
     starts = np.concatenate([[0], np.cumsum(rows[blocks])])
     if window:
         total = int(starts[-1])
-        count = -(-total // window)  # the windows get equal lengths, since a short last one would mix badly
-        cuts = run_bounds(starts[:-1] // -(-total // count))
+        count = ceil_div(total, window)  # the windows get equal lengths, since a short last one would mix badly
+        cuts = run_bounds(starts[:-1] // ceil_div(total, count))
     else:
         cuts = run_bounds((np.cumsum(sizes) - sizes) // bytes_in_order)
     return np.concatenate([cuts, starts[cuts]])
