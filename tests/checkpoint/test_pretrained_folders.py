@@ -20,8 +20,7 @@ from hpcai.checkpoint import boxes, finding, weights
 from hpcai.checkpoint.format import FlatLayout
 from hpcai.checkpoint.pretrained import hub, reader, safetensors
 from hpcai.checkpoint.pretrained.config import ModelConfig
-from hpcai.comm import patience
-from hpcai.comm.communicator import Communicator
+from hpcai.comm import patience, votes
 from hpcai.core import memory
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.export import peft
@@ -180,8 +179,8 @@ def test_the_cache_and_the_context_shrink_to_the_free_memory(tmp_path, monkeypat
 
 def test_ranks_keep_calling_collectives_during_a_download(monkeypatch):
     monkeypatch.setattr(patience, "POLL_S", 0.001)
-    calls, on_root = threading.Semaphore(0), Communicator.on_root
-    monkeypatch.setattr(Communicator, "on_root", lambda comm, work: calls.release() or on_root(comm, work))
+    calls, all_true = threading.Semaphore(0), votes.all_true
+    monkeypatch.setattr(votes, "all_true", lambda comm, flag: calls.release() or all_true(comm, flag))
 
     def download():
         return all(calls.acquire(timeout=60) for _ in range(10))
