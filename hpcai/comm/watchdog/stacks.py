@@ -12,6 +12,7 @@ import os
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple, TypeVar
@@ -40,6 +41,10 @@ WATCHDOG_THREADS = ("hpcai watch", "hpcai ask", "hpcai warn")
 
 REPORT_TIMEOUT_FOR_S = 20.0
 """How long a rank keeps reporting a call after its timeout: the rank may take that long to end."""
+
+SETTLING_LOOKS = 15
+SETTLING_PAUSE_S = 0.02
+"""How often, and at what interval, a rank that is between two waits is looked at again. Its answer is due within a second."""
 
 _CALLERS = {"threads.py", "background.py", "command.py", "on_all"}
 """Files and methods of this package that run the program's own code. Their frames do not count as a call of a communicator."""
@@ -165,8 +170,25 @@ def record_timeout(call: ActiveCall, is_reporting: bool = False) -> None:
 def snapshot(family: list[Any]) -> dict[str, Any]:
     """Return this process's running calls, its stacks (innermost frame first) and its count of calls, as JSON values.
 
-    The watchdog's own threads are left out.
+    The watchdog's own threads are left out. A rank in a collective that does not wait gets a moment to wait again: ranks time
+    out together, and one that has not recorded its timeout yet would seem late.
     """
+    state = _present_state(family)
+    for _ in range(SETTLING_LOOKS):
+        if any(call["waited_s"] for call in state["calls"]) or not _is_any_thread_in_method():
+            break
+        time.sleep(SETTLING_PAUSE_S)
+        state = _present_state(family)
+    return state
+
+
+def _is_any_thread_in_method() -> bool:
+    """Return whether a method of a communicator is on any thread's stack."""
+    stacks = map(traceback.walk_stack, sys._current_frames().values())
+    return any(frame.f_code in _methods for stack in stacks for frame, _ in stack)
+
+
+def _present_state(family: list[Any]) -> dict[str, Any]:
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     calls, stacks = [], []
     for ident, frame in sys._current_frames().items():

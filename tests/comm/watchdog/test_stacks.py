@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from hpcai.comm import threads
 from hpcai.comm.watchdog import stacks
 
 PROGRAM = "/home/someone/program.py"
@@ -205,3 +206,32 @@ def test_a_timed_out_call_is_reported_for_some_seconds(running, monkeypatch, ago
         calls = stacks.snapshot([])["calls"]
         assert [entry["text"] for entry in calls] == (["barrier (call 1)"] if timed_out else expected)
         assert not timed_out or calls[0]["waited_s"] == 7.0
+
+
+@pytest.mark.parametrize("times_out", [True, False])
+def test_a_rank_between_the_end_of_its_wait_and_its_timeout_is_not_taken_for_late(times_out, monkeypatch):
+    alone = threads.alone()
+    entered, may_end = threading.Event(), threading.Event()
+    thread = threading.Thread(target=alone.on_root, args=(lambda: entered.set() or may_end.wait(),))
+    call = stacks.ActiveCall("barrier", "program.py:1 main", alone, alone.transport)
+    pauses = []
+
+    def pause(seconds):
+        pauses.append(seconds)
+        if times_out and len(pauses) == 3:
+            stacks.timed_out[thread.ident] = (time.monotonic(), stacks._as_json(call, 3.0))
+
+    monkeypatch.setattr(stacks, "timed_out", {})
+    monkeypatch.setattr(stacks, "time", SimpleNamespace(sleep=pause, monotonic=time.monotonic))
+    thread.start()
+    entered.wait()
+    try:
+        waits = [call["waited_s"] for call in stacks.snapshot([alone])["calls"]]
+    finally:
+        may_end.set()
+        thread.join()
+    assert (waits, len(pauses)) == (([3.0], 3) if times_out else ([], stacks.SETTLING_LOOKS))
+
+    pauses.clear()
+    assert stacks.snapshot([alone])["calls"] == []
+    assert not pauses
