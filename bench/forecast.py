@@ -35,6 +35,8 @@ from hpcai.train.options.parser import parse
 FOLDER = Path(__file__).parent
 TOLERANCE = 0.25
 
+ALONE_IS_FAST = "One process alone cannot see how much ranks that compute at once slow each other, which varies on virtual cores."
+
 MLP = "--data npz:{folder}/images.npz --hidden 1024,1024 --batch 1024"
 GPT = "--data text:{folder}/text.txt --layers 4 --width 256 --context 128 --batch 8"
 CONFIGURATIONS = {
@@ -130,13 +132,19 @@ def errors_of(row: dict[str, float]) -> list[float]:
     return [row[key] / row["measured_s"] - 1 for key in ("forecast_s", "alone_s")]
 
 
-def page(results: dict[str, dict[str, Any]], worst: float) -> str:
+def largest_errors(results: dict[str, dict[str, Any]]) -> list[float]:
+    """Return the largest magnitude of each forecast's errors."""
+    errors = [errors_of(row) for result in results.values() for row in result["rows"].values()]
+    return [max(map(abs, of_forecast)) for of_forecast in zip(*errors, strict=True)]
+
+
+def page(results: dict[str, dict[str, Any]], rounds: int) -> str:
     """Return the page of results."""
     method = METHOD.format(machine=next(iter(results.values()))["machine"])
     lines = [
         "# The forecast of a step against measured steps",
         "",
-        "    python -m bench.forecast",
+        f"    python -m bench.forecast --rounds {rounds}",
         "",
         textwrap.fill(method, 130),
         "",
@@ -149,7 +157,9 @@ def page(results: dict[str, dict[str, Any]], worst: float) -> str:
             cells = [rate, f"{row['gbit']:.2f} Gbit/s, {row['latency_us']:.0f} us", name, f"{1e3 * measured:.1f} ms"]
             cells += [f"{1e3 * measured * (1 + error):.1f} ms ({error:+.0%})" for error in errors_of(row)]
             lines.append(f"| {' | '.join(cells)} | {row['share']:.0%} |")
-    return "\n".join([*lines, "", f"The largest error is {worst:.0%}; the aim is {TOLERANCE:.0%}.", ""])
+    on_both, alone = largest_errors(results)
+    summary = f"The largest error is {on_both:.0%} on both hosts and {alone:.0%} alone; the aim is {TOLERANCE:.0%}."
+    return "\n".join([*lines, "", summary, ALONE_IS_FAST, ""])
 
 
 def main() -> int:
@@ -167,11 +177,10 @@ def main() -> int:
         os.environ["HPCAI_CACHE"] = name  # no tuning file
         write_data(folder)
         results = {rate: compare(rate, folder, arguments.rounds) for rate in arguments.rates.split(",")}
-    worst = max(abs(error) for result in results.values() for row in result["rows"].values() for error in errors_of(row))
-    text = page(results, worst)
+    text = page(results, arguments.rounds)
     arguments.output.write_text(text)
     print(text)
-    return int(worst > TOLERANCE)
+    return int(max(largest_errors(results)) > TOLERANCE)
 
 
 if __name__ == "__main__":
