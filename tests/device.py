@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
@@ -92,4 +92,35 @@ def copies() -> Iterator[list[Any]]:
     recorded += log[before:]
 
 
-__all__ = ["REAL", "across", "copies", "library", "off", "on", "only_standin", "to_host"]
+class Call(NamedTuple):
+    """One call of CUDA's runtime, driver or libraries.
+
+    thread: the `threading.get_ident()` of the caller.
+    kind, name:
+        "kernel", with its name;
+        "gemm", with the types as cuBLAS numbers them, such as "a=14 b=14 c=0 compute=68";
+        "memset", or a copy "to host", "to device" or "on device";
+        "wait" for a "stream", an "event", the "device" or a "copy"; "poll" of a "stream" or an "event";
+        "allocation" of "device" or "pinned" memory.
+    """
+
+    thread: int
+    kind: str
+    name: str
+    nbytes: int
+
+
+@contextmanager
+def calls(dry: bool = False) -> Iterator[list[Call]]:
+    """Yield a list that holds, after the body, the calls of all threads. dry: count kernels and products, but run none."""
+    library("cupy")
+    simulated, recorded = sys.modules["cupy_on_cpu"], list[Call]()
+    before, simulated.skip = len(simulated.log), dry
+    try:
+        yield recorded
+    finally:
+        simulated.skip = False
+    recorded += map(Call._make, simulated.log[before:])
+
+
+__all__ = ["REAL", "across", "calls", "copies", "library", "off", "on", "only_standin", "to_host"]
