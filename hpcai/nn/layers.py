@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from math import prod, sqrt
+from types import FunctionType
 from typing import Any, NamedTuple, NoReturn, TypeVar
 from weakref import WeakSet
 
@@ -28,6 +29,9 @@ Compute = TypeVar("Compute", bound=Callable[..., Any])
 
 FUSABLE: WeakSet[Callable[..., Any]] = WeakSet()
 """The functions of the layers that fusion.py may replace. A layer whose function was wrapped or replaced runs as it is."""
+
+_TAKE_16_BITS: WeakSet[Callable[..., Any]] = WeakSet()
+"""The functions of layers and losses that take f16 and bf16 arrays on a GPU; see half.py."""
 
 
 class Parameter(NamedTuple):
@@ -96,6 +100,34 @@ def _new_layer(cls: type[Layer], *values: Any, **named: Any) -> Any:
 
 
 Layer.__new__ = _new_layer  # type: ignore[method-assign, assignment]
+
+
+def mark_16_bits(function: Compute) -> Compute:
+    """Declare that a function of a layer or a loss takes 16-bit arrays on a GPU. A wrapper of it needs a mark of its own."""
+    _TAKE_16_BITS.add(getattr(function, "__func__", function))
+    return function
+
+
+def takes_16_bits(function: Callable[..., Any]) -> bool:
+    """Return whether `mark_16_bits` has marked the function."""
+    function = getattr(function, "__func__", function)
+    return isinstance(function, FunctionType) and function in _TAKE_16_BITS
+
+
+def supports_16_bits(layer: Layer) -> Layer:
+    """Declare that on a GPU the layer's x, y, dy, dx and parameters may be 16-bit arrays, beside f32 `grads`. Returns it."""
+    for function in _functions(layer):
+        mark_16_bits(function)
+    return layer
+
+
+def has_16_bit_support(layer: Layer) -> bool:
+    """Return whether all functions of the layer take 16-bit arrays on a GPU."""
+    return all(map(takes_16_bits, _functions(layer)))
+
+
+def _functions(layer: Layer) -> list[Callable[..., Any]]:
+    return [function for function in (layer.forward, layer.backward, layer.gradients) if function is not None]
 
 
 def lazy(name: str, build: Callable[[tuple[int, ...]], Sequence[Layer]]) -> Layer:

@@ -39,6 +39,7 @@ _OTHER_NAMES = {
     **dict.fromkeys(("select_above", "block_count", "packed_bytes", "BLOCK"), "blocks"),
     **dict.fromkeys(("packed_levels", "packed_int4"), "packed"),
     "sum_of_squares": "fused",
+    "cross_entropy_totals": "rows",
     "fold_ranks_into": "gpu.device",
 }
 """The exported names that the search does not find, each with its module."""

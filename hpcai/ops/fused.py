@@ -44,7 +44,7 @@ def _relu_backward(dx, dy, y):
         dx[i] = dy[i] if y[i] > zero else zero
 
 
-@takes(dx="T *", dy="T *", y="T *", writes="dx", same="dx dy")
+@takes(dx="S *", dy="S *", y="S *", writes="dx", same="dx dy")
 def relu_backward_into(dx: Array, dy: Array, y: Array) -> Array:
     """dx = dy where the output y > 0, else 0. dx may be dy. Returns dx."""
     _relu_backward(dx.reshape(-1), dy.reshape(-1), y.reshape(-1))
@@ -58,7 +58,7 @@ def _gelu(out, x):
         out[i] = v * 0.5 * (1.0 + math.erf(v * 0.7071067811865476))
 
 
-@takes(out="T *", x="T *", writes="out", same="out x")
+@takes(out="S *", x="S *", writes="out", same="out x")
 def gelu_into(out: Array, x: Array) -> Array:
     """out = x Phi(x) (Hendrycks & Gimpel, arXiv:1606.08415), not its tanh approximation. out may be x. Returns out."""
     (gelu_f32 if x.dtype == np.float32 else _gelu)(out.reshape(-1), x.reshape(-1))
@@ -73,7 +73,7 @@ def _gelu_backward(dx, dy, x):
         dx[i] = dy[i] * slope
 
 
-@takes(dx="T *", dy="T *", x="T *", writes="dx", same="dx dy")
+@takes(dx="S *", dy="S *", x="S *", writes="dx", same="dx dy")
 def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:
     """dx = dy (Phi(x) + x phi(x)), where x is gelu's input. dx may be dy. Returns dx."""
     (gelu_backward_f32 if x.dtype == np.float32 else _gelu_backward)(dx.reshape(-1), dy.reshape(-1), x.reshape(-1))
@@ -102,8 +102,8 @@ def _softmax_cross_entropy(dlogits, logits, labels, scale):
 
 
 @takes(
-    dlogits="T b classes",
-    logits="T b classes",
+    dlogits="S b classes",
+    logits="S b classes",
     labels="i64 b <classes",
     writes="dlogits",
     where={"classes": "at least one class"},
@@ -128,8 +128,8 @@ def _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, scale):
 
 
 @takes(
-    dlogits="T b classes",
-    logits="T b classes",
+    dlogits="S b classes",
+    logits="S b classes",
     labels="i64 b <classes",
     weights="f64 classes",
     writes="dlogits",

@@ -28,9 +28,13 @@ MAX_RIGHT = math.inf if native.lanes() == "AVX-512" else 1 << 16
 """The elements of the largest right factor with which the kernel is faster."""
 
 
-@takes(out="T m n", a="T m k", b="T k n", bias="T n", writes="out", strided="a b")
+@takes(out="R m n", a="S m k", b="S k n", bias="R n", writes="out", strided="a b")
 def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Array:
-    """out = a b + bias, the bias added to each row; a and b may be transposed views. Returns out. Cost: 2 m n k operations."""
+    """out = a b + bias, the bias added to each row; a and b may be transposed views. Returns out.
+
+    On a GPU the factors may be f16 or bf16. Sums are then in f32, and out is f32 or of the factors' dtype.
+    Cost: 2 m n k operations.
+    """
     is_faster = out.shape[0] >= ROWS and out.shape[1] >= COLUMNS and b.size <= MAX_RIGHT
     if HAS_KERNEL and blas.threads == 1 and out.dtype == native.F32 and is_faster:
         native.kernels().product(out, a, b, bias)
@@ -55,7 +59,13 @@ def add_bias_into(y: Array, bias: Array) -> Array:
     return np.add(y, bias, out=y)
 
 
-@takes(out="T *", x="T *", writes="out", same="out x")
+@takes(out="S *", a="S *", b="S *", writes="out", same="out a b")
+def add_into(out: Array, a: Array, b: Array) -> Array:
+    """out = a + b; out may be a or b. Returns out."""
+    return np.add(a, b, out=out)
+
+
+@takes(out="S *", x="S *", writes="out", same="out x")
 def relu_into(out: Array, x: Array) -> Array:
     """out = max(x, 0); NaN stays NaN. out may be x. Returns out."""
     if native.is_native() and x.dtype == native.F32:

@@ -11,7 +11,7 @@ from hpcai.ops.reference import rows
 from hpcai.ops.signature import takes
 
 
-@takes(y="T rows columns", slope="T rows columns", bias="T columns", writes="y slope")
+@takes(y="S rows columns", slope="S rows columns", bias="S columns", writes="y slope")
 def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool = False) -> Array:
     """y = gelu(y + bias) in place, and slope = the derivative of gelu at y + bias. Returns y.
 
@@ -27,7 +27,7 @@ def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool = False) -
     return fused.gelu_into(y, y)
 
 
-@takes(x="T rows columns", by="T rows columns", sums="T columns", writes="x sums")
+@takes(x="S rows columns", by="S rows columns", sums="T columns", writes="x sums")
 def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:
     """x *= by, and sums = the sums of the new x's columns. Returns x."""
     if _by_kernel(x):
@@ -38,7 +38,7 @@ def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:
     return x
 
 
-@takes(sums="T columns", x="T rows columns", writes="sums")
+@takes(sums="T columns", x="S rows columns", writes="sums")
 def column_sums_into(sums: Array, x: Array) -> Array:
     """sums = the sums of x's columns. Returns sums."""
     if _by_kernel(x):
@@ -47,7 +47,7 @@ def column_sums_into(sums: Array, x: Array) -> Array:
     return np.sum(x, axis=0, out=sums)
 
 
-@takes(top="T rows", x="T rows columns", writes="top", where={"columns": "at least one column"})
+@takes(top="T rows", x="S rows columns", writes="top", where={"columns": "at least one column"})
 def row_max_into(top: Array, x: Array) -> Array:
     """top = the largest element of each row; undefined for a row with NaN. Returns top."""
     if _by_kernel(x):
@@ -57,10 +57,10 @@ def row_max_into(top: Array, x: Array) -> Array:
 
 
 @takes(
-    out="T rows columns",
+    out="S rows columns",
     sums="f64 rows",
     picked="f64 rows",
-    x="T rows columns",
+    x="S rows columns",
     top="T rows",
     labels="i64 rows",
     writes="out sums picked",
@@ -81,23 +81,38 @@ def exponentials_into(out: Array, sums: Array, picked: Array, x: Array, top: Arr
     picked[:] = np.where(in_range, logits - top, 0.0)
 
 
+@takes(sums="f64 rows", picked="f64 rows")
+def cross_entropy_totals(sums: Array, picked: Array) -> tuple[float, int]:
+    """Return the sum of the rows' losses, and the number of rows whose label has the largest logit; see exponentials_into."""
+    return float((np.log(sums) - picked).sum()), int((picked == 0).sum())
+
+
 @takes(
-    y="T rows width",
+    y="S rows width",
     mean="T rows",
     inverse="T rows",
-    x="T rows width",
-    weight="T width",
-    bias="T width",
+    x="S rows width",
+    weight="S width",
+    bias="S width",
     writes="y mean inverse",
     where={"width": "at least one column"},
 )
 def layer_norm_into(
-    y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array | None = None, epsilon: float = rows.EPSILON
+    y: Array,
+    mean: Array,
+    inverse: Array,
+    x: Array,
+    weight: Array,
+    bias: Array | None = None,
+    epsilon: float = rows.EPSILON,
+    offset: float = 0.0,
 ) -> Array:
     """y = LayerNorm (Ba et al., arXiv:1607.06450) of each row; without `bias` RMSNorm (Zhang & Sennrich, arXiv:1910.07467).
 
-    For backward, mean = each row's mean (RMSNorm: 0), and inverse = the factor of x - mean. Returns y.
+    For backward, mean = each row's mean (RMSNorm: 0), and inverse = the factor of x - mean. offset: is added to the weight.
+    Returns y.
     """
+    weight = weight + offset if offset else weight
     if _by_kernel(x):
         addresses = [address(array) for array in (y, mean, inverse, x, weight)]
         native.kernels().layer_norm(*addresses, native.address_or_null(bias), *x.shape, epsilon)
@@ -106,19 +121,20 @@ def layer_norm_into(
 
 
 @takes(
-    dx="T rows width",
-    dy="T rows width",
-    x="T rows width",
+    dx="S rows width",
+    dy="S rows width",
+    x="S rows width",
     mean="T rows",
     inverse="T rows",
-    weight="T width",
+    weight="S width",
     writes="dx",
     where={"width": "at least one column"},
 )
 def layer_norm_backward_into(
-    dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, centred: bool = True
+    dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, centred: bool = True, offset: float = 0.0
 ) -> Array:
     """dx = the gradient of layer_norm_into's input; centred: whether layer_norm_into had a bias. Returns dx."""
+    weight = weight + offset if offset else weight
     if _by_kernel(x):
         native.kernels().layer_norm_backward(*map(address, (dx, dy, x, mean, inverse, weight)), centred, *dx.shape)
         return dx
@@ -128,8 +144,8 @@ def layer_norm_backward_into(
 @takes(
     dweight="T width",
     dbias="T width",
-    dy="T rows width",
-    x="T rows width",
+    dy="S rows width",
+    x="S rows width",
     mean="T rows",
     inverse="T rows",
     writes="dweight dbias",

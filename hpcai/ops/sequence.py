@@ -178,10 +178,10 @@ def _embed(y, tokens, table, first, positions, begin):
 
 
 @takes(
-    y="T rows width",
+    y="S rows width",
     tokens="i64 rows",
-    table="T n width",
-    positions="T context width",
+    table="S n width",
+    positions="S context width",
     writes="y",
     where={"first >= 0": "a first token of at least 0", "context": "at least one position"},
 )
@@ -208,7 +208,7 @@ def _embed_backward(dtable, dpositions, dy, tokens, first):
 @takes(
     dtable="T n width",
     dpositions="T context width",
-    dy="T rows width",
+    dy="S rows width",
     tokens="i64 rows",
     writes="dtable dpositions",
     where={"first >= 0": "a first token of at least 0", "context": "at least one position"},
@@ -238,7 +238,7 @@ def _dropout(y, x, key, first, limit, scale):
         y[i] = x[i] * scale if drawn >= limit else zero
 
 
-@takes(y="T *", x="T *", writes="y", same="y x", where={"0 <= rate < 1": "a rate from 0 to below 1"})
+@takes(y="S *", x="S *", writes="y", same="y x", where={"0 <= rate < 1": "a rate from 0 to below 1"})
 def dropout_into(y: Array, x: Array, key: U64, first: U64, rate: float) -> Array:
     """y = x / (1 - rate), or 0 with probability `rate`; only (key, first + i) decide for element i. Returns y.
 
@@ -305,7 +305,7 @@ def _cross_entropy_backward(out, sums, labels, first, scale):
 
 
 @takes(
-    out="T rows columns",
+    out="S rows columns",
     sums="f64 rows",
     labels="i64 rows",
     writes="out",

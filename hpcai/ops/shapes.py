@@ -10,8 +10,15 @@ import numpy as np
 from hpcai.core.xp import DTYPES
 
 NAMES = DTYPES | {name: np.dtype(kind) for name, kind in {"i8": "i1", "u8": "u1", "u16": "u2", "u32": "u4", "bool": "?"}.items()}
-LETTERS = {"T": "f32|f64", "L": "u8|u16", "A": "|".join(DTYPES), "B": "|".join(DTYPES)}
-"""The dtypes for which a capital letter in a declaration stands."""
+LETTERS = {"T": "f32|f64", "S": "f32|f64", "R": "f32|f64", "L": "u8|u16", "A": "|".join(DTYPES), "B": "|".join(DTYPES)}
+"""The dtypes for which a capital letter in a declaration stands.
+
+T is the dtype of arithmetic, and S that of storage. They are equal, except that on a GPU S may be f16 or bf16 while T is f32.
+R is a result that is either S or T.
+"""
+
+STORAGE_LETTERS = ("S", "R")
+HALVES = (DTYPES["f16"], DTYPES["bf16"])
 
 
 class Rule(NamedTuple):
@@ -75,15 +82,32 @@ def accepted_dtypes(rule: Rule, bound: dict[str, Any]) -> list[np.dtype]:
     """Return the dtypes that an array may have. bound: the dtypes that other arrays have given to capital letters."""
     if rule.dtype in bound:
         return [bound[rule.dtype]]
+    if rule.dtype in ("T", *STORAGE_LETTERS):
+        for letter in ("T", *STORAGE_LETTERS):
+            if letter in bound:
+                return [bound[letter]]
     return [NAMES[name] for name in LETTERS.get(rule.dtype, rule.dtype).split("|")]
 
 
+def require_host_dtype(title: str, rule: Rule, dtype: np.dtype) -> None:
+    """Raise TypeError for an array in the host's memory whose dtype the rule accepts only on a GPU."""
+    if rule.dtype in STORAGE_LETTERS and dtype in HALVES:
+        raise TypeError(f"{title}: expected {rule.name} of float32 or float64, got {dtype}, which only GPUs take")
+
+
 def _bind_dtype(title: str, rule: Rule, dtype: np.dtype, bound: dict[str, Any]) -> None:
+    f32 = DTYPES["f32"]
+    is_half = rule.dtype in STORAGE_LETTERS and dtype in HALVES
+    if is_half and bound.get("T", f32) == f32 and bound.get("S", dtype) == dtype == bound.get(rule.dtype, dtype):
+        bound.update({"T": f32, "S": dtype, rule.dtype: dtype})
+        return
     choices = accepted_dtypes(rule, bound)
     if dtype not in choices:
         raise TypeError(f"{title}: expected {rule.name} of {' or '.join(map(str, choices))}, got {dtype}")
     if rule.dtype in LETTERS:
         bound[rule.dtype] = dtype
+    if rule.dtype in STORAGE_LETTERS:
+        bound["T"] = dtype
 
 
 def _bind_shape(

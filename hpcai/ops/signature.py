@@ -229,6 +229,7 @@ def _check_array(title: str, rule: Rule, x: Any) -> tuple[Any, Any]:
     flags = x.flags
     if not (flags.carray if rule.written else flags.aligned and (rule.strided or flags.c_contiguous)):
         _raise_layout_error(title, rule.name, rule.written, x)
+    shapes.require_host_dtype(title, rule, x.dtype)
     return x.dtype, x.shape
 
 

@@ -2,7 +2,7 @@
 // of hpcai/, and stores the outputs. Loads and stores move 16 bytes if all arrays have the same alignment modulo V elements;
 // otherwise, and at both ends, they move one element.
 #pragma once
-#include "hpcai/target.hpp"
+#include "hpcai/half.hpp"
 
 namespace hpcai {
 
@@ -43,6 +43,62 @@ HPCAI_TILE void store(T* x, const T* own, long at, long n, bool aligned) {
         for (int j = 0; j < V; ++j)
             if (within(at + j, n)) x[at + j] = own[j];
     }
+}
+
+// Layers store arrays as float, bf16 or fp16, and compute in f32. KERNELS(NAME, T) defines kernels whose names end in _NAME.
+#define HPCAI_EACH_STORAGE(KERNELS) KERNELS(f32, float) KERNELS(bf16, hpcai::bf16) KERNELS(f16, hpcai::fp16)
+
+// A GPU converts in one instruction. The results are those of half.hpp, except for the bits of a NaN.
+HPCAI_TILE float to_f32(float x) { return x; }
+HPCAI_TILE float to_f32(bf16 x) { return widen(x); }
+HPCAI_TILE float to_f32(fp16 x) {
+#if defined(__CUDA_ARCH__)
+    float wide;
+    asm("cvt.f32.f16 %0, %1;" : "=f"(wide) : "h"(x.bits));
+    return wide;
+#else
+    return widen(x);
+#endif
+}
+
+template <class T>
+HPCAI_TILE T from_f32(float x) {
+    T rounded;
+    narrow(x, rounded);
+    return rounded;
+}
+template <>
+HPCAI_TILE float from_f32<float>(float x) { return x; }
+#if defined(__CUDA_ARCH__)
+template <>
+HPCAI_TILE fp16 from_f32<fp16>(float x) {
+    fp16 rounded;
+    asm("cvt.rn.f16.f32 %0, %1;" : "=h"(rounded.bits) : "f"(x));
+    return rounded;
+}
+#if __CUDA_ARCH__ >= 800
+template <>
+HPCAI_TILE bf16 from_f32<bf16>(float x) {
+    bf16 rounded;
+    asm("cvt.rn.bf16.f32 %0, %1;" : "=h"(rounded.bits) : "f"(x));
+    return rounded;
+}
+#endif
+#endif
+
+// load and store for registers of f32 and memory of any storage type.
+template <int V, class T>
+HPCAI_TILE void load_f32(float* own, const T* x, long at, long n, bool aligned) {
+    T stored[V];
+    load<V>(stored, x, at, n, aligned);
+    for (int j = 0; j < V; ++j) own[j] = to_f32(stored[j]);
+}
+
+template <int V, class T>
+HPCAI_TILE void store_f32(T* x, const float* own, long at, long n, bool aligned) {
+    T stored[V];
+    for (int j = 0; j < V; ++j) stored[j] = from_f32<T>(own[j]);
+    store<V>(x, stored, at, n, aligned);
 }
 
 // How a kernel accesses an array.

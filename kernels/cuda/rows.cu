@@ -1,21 +1,26 @@
-// Row-wise work of layers on f32; matrices are (rows, columns), contiguous, and what stands after `columns` are scalars. Blocks are of
-// whole warps; hpcai/ops/rows.py and sequence.py say what each does.
+// Row-wise work of layers; matrices are (rows, columns), contiguous, and what stands after `columns` are scalars. Blocks are of
+// whole warps; hpcai/ops/rows.py and sequence.py say what each does. S is f32, bf16 or f16: the type of activations, their
+// gradients and parameters. Arithmetic, statistics of rows and sums of columns are f32.
 //
-//   relu(out, x, n), relu_backward(dx, dy, y, n), gelu(out, x, n), gelu_backward(dx, dy, x, n)
-//   bias_gelu(y, slope, bias, rows, columns, bool by_tanh)
-//   layer_norm(y, mean, inverse, x, weight, bias, rows, columns, float epsilon)            bias may be null: RMSNorm
-//   layer_norm_backward(dx, dy, x, mean, inverse, weight, rows, columns, bool centred)
-//   row_max(top, x, rows, columns)
-//   exponentials(out, double* sums, double* picked, x, top, const long* labels, rows, columns, long first)
-//   cross_entropy_backward(out, const double* sums, const long* labels, rows, columns, long first, float scale)
-//   softmax_cross_entropy(dlogits, logits, const long* labels, const double* weights, double* losses, long* right, rows, columns,
-//                         double scale)
+//   relu_S(out, x, n), relu_backward_S(dx, dy, y, n), gelu_S(out, x, n), gelu_backward_S(dx, dy, x, n), add_S(out, a, b, n)
+//   repeat_row_S(out, row, rows, columns)
+//   bias_gelu_S(y, slope, bias, rows, columns, bool by_tanh)
+//   layer_norm_S(y, mean, inverse, x, weight, bias, rows, columns, float epsilon, float offset)      bias may be null: RMSNorm
+//   layer_norm_backward_S(dx, dy, x, mean, inverse, weight, rows, columns, bool centred, float offset)
+//   row_max_S(top, x, rows, columns)
+//   exponentials_S(out, double* sums, double* picked, x, top, const long* labels, rows, columns, long first)
+//   cross_entropy_backward_S(out, const double* sums, const long* labels, rows, columns, long first, float scale)
+//   softmax_cross_entropy_S(dlogits, logits, const long* labels, const double* weights, double* losses, long* right, rows,
+//                           columns, double scale)
 //       a row's loss and whether its largest logit is the label's; weights may be null. NaN where a label is no class.
+//   sum_losses(double* total, long* correct, losses, right, rows)                one block
+//   cross_entropy_totals(double* total, long* correct, sums, picked, rows)       one block
 //
-// Sums of columns go through parts of some rows, whose sums are then summed by the same kernels, so that they have one order:
-//   column_sums(parts, x, rows, columns, long of_part)
-//   multiply_and_sum(x, by, parts, rows, columns, long of_part)
-//   layer_norm_gradients(of_weight, of_bias, dy, x, mean, inverse, rows, columns, long of_part)      of_bias may be null
+// Sums of columns go through parts of some rows, whose sums sum_parts then adds, so that they have one order:
+//   column_sums_S(parts, x, rows, columns, long of_part)
+//   multiply_and_sum_S(x, by, parts, rows, columns, long of_part)
+//   layer_norm_gradients_S(of_weight, of_bias, dy, x, mean, inverse, rows, columns, long of_part)      of_bias may be null
+//   sum_parts(first, second, parts, count, columns)      parts: `count` rows for `first`, then as many for `second` or none
 #include "hpcai/exponential.hpp"
 #include "rows.hpp"
 
@@ -59,43 +64,48 @@ HPCAI_TILE float value_of(std::uint64_t rank) {
     return bits_as<float>(key >> 31 ? key & 0x7fffffffu : ~key);
 }
 
-}  // namespace hpcai
-
-using namespace hpcai;
-
-extern "C" __global__ void relu(float* out, const float* x, long n) {
-    each_piece<4>(n, [](float* to, const float* own) {
-        for (int k = 0; k < 4; ++k) to[k] = own[k] < 0.0f ? 0.0f : own[k];
-    }, writes(out), reads(x));
+// out = work(the elements of the inputs, as f32); a thread takes 16 bytes at a time.
+template <class T, class Work, class... Inputs>
+HPCAI_TILE void map_elements(T* out, long n, Work work, const Inputs*... inputs) {
+    constexpr int V = 16 / sizeof(T);
+    each_piece<V>(n, [work](T* to, const Inputs*... own) {
+#pragma unroll
+        for (int k = 0; k < V; ++k) to[k] = from_f32<T>(work(to_f32(own[k])...));
+    }, writes(out), reads(inputs)...);
 }
 
-extern "C" __global__ void relu_backward(float* dx, const float* dy, const float* y, long n) {
-    each_piece<4>(n, [](float* to, const float* slope, const float* own) {
-        for (int k = 0; k < 4; ++k) to[k] = own[k] > 0.0f ? slope[k] : 0.0f;
-    }, writes(dx), reads(dy), reads(y));
+struct Relu {
+    HPCAI_TILE float operator()(float x) const { return x < 0.0f ? 0.0f : x; }
+    HPCAI_TILE float operator()(float dy, float y) const { return y > 0.0f ? dy : 0.0f; }
+};
+
+struct Gelu {
+    HPCAI_TILE float operator()(float x) const {
+        float y, slope;
+        gelu<std::uint32_t>(x, y, slope);
+        return y;
+    }
+    HPCAI_TILE float operator()(float dy, float x) const {
+        float y, slope;
+        gelu<std::uint32_t>(x, y, slope);
+        return dy * slope;
+    }
+};
+
+template <class T>
+HPCAI_TILE void repeat_row(T* out, const T* row, long rows, long columns) {
+    each_column(columns, [&](long at) {
+        float own[kColumns];
+        Row<const T>(row, 0, columns).get(own, at);
+        each_row(rows, [&](long i) { Row<T>(out, i, columns).put(own, at); });
+    });
 }
 
-extern "C" __global__ void gelu(float* out, const float* x, long n) {
-    each_piece<4>(n, [](float* to, const float* own) {
-        float slope;
-        for (int k = 0; k < 4; ++k) gelu<std::uint32_t>(own[k], to[k], slope);
-    }, writes(out), reads(x));
-}
-
-extern "C" __global__ void gelu_backward(float* dx, const float* dy, const float* x, long n) {
-    each_piece<4>(n, [](float* to, const float* slope, const float* own) {
-        for (int k = 0; k < 4; ++k) {
-            float y, own_slope;
-            gelu<std::uint32_t>(own[k], y, own_slope);
-            to[k] = slope[k] * own_slope;
-        }
-    }, writes(dx), reads(dy), reads(x));
-}
-
-extern "C" __global__ void bias_gelu(float* y, float* slope, const float* bias, long rows, long columns, bool by_tanh) {
+template <class T>
+HPCAI_TILE void bias_gelu(T* y, T* slope, const T* bias, long rows, long columns, bool by_tanh) {
     each_row(rows, [&](long i) {
-        const Row<float> out(y, i, columns), slopes(slope, i, columns);
-        const Row<const float> shift(bias, 0, columns);
+        const Row<T> out(y, i, columns), slopes(slope, i, columns);
+        const Row<const T> shift(bias, 0, columns);
         each_column(columns, [&](long at) {
             float x[kColumns], more[kColumns], d[kColumns];
             out.get(x, at), shift.get(more, at);
@@ -108,12 +118,13 @@ extern "C" __global__ void bias_gelu(float* y, float* slope, const float* bias, 
     });
 }
 
-extern "C" __global__ void layer_norm(float* y, float* mean, float* inverse, const float* x, const float* weight, const float* bias,
-                                      long rows, long columns, float epsilon) {
-    const Row<const float> factors(weight, 0, columns), shifts(bias, 0, columns);
+template <class T>
+HPCAI_TILE void layer_norm(T* y, float* mean, float* inverse, const T* x, const T* weight, const T* bias, long rows, long columns,
+                           float epsilon, float offset) {
+    const Row<const T> factors(weight, 0, columns), shifts(bias, 0, columns);
     each_row(rows, [&](long i) {
-        const Row<const float> in(x, i, columns);
-        const Row<float> out(y, i, columns);
+        const Row<const T> in(x, i, columns);
+        const Row<T> out(y, i, columns);
         float own[kColumns], middle = 0.0f, squares = 0.0f;
         if (bias) {
             each_column(columns, [&](long at) {
@@ -131,24 +142,25 @@ extern "C" __global__ void layer_norm(float* y, float* mean, float* inverse, con
             float by[kColumns], more[kColumns] = {};
             in.get(own, at), factors.get(by, at);
             if (bias) shifts.get(more, at);
-            for (int k = 0; k < kColumns; ++k) own[k] = (own[k] - middle) * factor * by[k] + more[k];
+            for (int k = 0; k < kColumns; ++k) own[k] = (own[k] - middle) * factor * (by[k] + offset) + more[k];
             out.put(own, at);
         });
         if (threadIdx.x == 0) mean[i] = middle, inverse[i] = factor;
     });
 }
 
-extern "C" __global__ void layer_norm_backward(float* dx, const float* dy, const float* x, const float* mean, const float* inverse,
-                                               const float* weight, long rows, long columns, bool centred) {
-    const Row<const float> factors(weight, 0, columns);
+template <class T>
+HPCAI_TILE void layer_norm_backward(T* dx, const T* dy, const T* x, const float* mean, const float* inverse, const T* weight,
+                                    long rows, long columns, bool centred, float offset) {
+    const Row<const T> factors(weight, 0, columns);
     each_row(rows, [&](long i) {
-        const Row<const float> in(x, i, columns), slopes(dy, i, columns);
-        const Row<float> out(dx, i, columns);
+        const Row<const T> in(x, i, columns), slopes(dy, i, columns);
+        const Row<T> out(dx, i, columns);
         const float middle = mean[i], factor = inverse[i];
         float normal[kColumns], slope[kColumns], by[kColumns], sum = 0.0f, dot = 0.0f;
         const auto get = [&](long at) {
             in.get(normal, at), slopes.get(slope, at), factors.get(by, at);
-            for (int k = 0; k < kColumns; ++k) normal[k] = (normal[k] - middle) * factor, slope[k] *= by[k];
+            for (int k = 0; k < kColumns; ++k) normal[k] = (normal[k] - middle) * factor, slope[k] *= by[k] + offset;
         };
         each_column(columns, [&](long at) {
             get(at);
@@ -163,10 +175,11 @@ extern "C" __global__ void layer_norm_backward(float* dx, const float* dy, const
     });
 }
 
-extern "C" __global__ void row_max(float* top, const float* x, long rows, long columns) {
+template <class T>
+HPCAI_TILE void row_max(float* top, const T* x, long rows, long columns) {
     each_row(rows, [&](long i) {
-        const Row<const float> in(x, i, columns);
-        float own[kColumns], most = in.x[0];
+        const Row<const T> in(x, i, columns);
+        float own[kColumns], most = to_f32(in.x[0]);
         each_column(columns, [&](long at) {
             in.get(own, at);
             for (int k = 0; k < kColumns; ++k) most = at + k < columns && own[k] > most ? own[k] : most;
@@ -176,11 +189,12 @@ extern "C" __global__ void row_max(float* top, const float* x, long rows, long c
     });
 }
 
-extern "C" __global__ void exponentials(float* out, double* sums, double* picked, const float* x, const float* top, const long* labels,
-                                        long rows, long columns, long first) {
+template <class T>
+HPCAI_TILE void exponentials(T* out, double* sums, double* picked, const T* x, const float* top, const long* labels, long rows,
+                             long columns, long first) {
     each_row(rows, [&](long i) {
-        const Row<const float> in(x, i, columns);
-        const Row<float> to(out, i, columns);
+        const Row<const T> in(x, i, columns);
+        const Row<T> to(out, i, columns);
         const float most = top[i];
         float own[kColumns], sum = 0.0f;
         each_column(columns, [&](long at) {
@@ -193,14 +207,17 @@ extern "C" __global__ void exponentials(float* out, double* sums, double* picked
         });
         const double total = over_block<Add>(double(sum));
         const long label = labels[i] - first;
-        if (threadIdx.x == 0) sums[i] = total, picked[i] = label >= 0 && label < columns ? double(in.x[label]) - double(most) : 0.0;
+        if (threadIdx.x == 0) {
+            sums[i] = total;
+            picked[i] = within(label, columns) ? double(to_f32(in.x[label])) - double(most) : 0.0;
+        }
     });
 }
 
-extern "C" __global__ void cross_entropy_backward(float* out, const double* sums, const long* labels, long rows, long columns, long first,
-                                                  float scale) {
+template <class T>
+HPCAI_TILE void cross_entropy_backward(T* out, const double* sums, const long* labels, long rows, long columns, long first, float scale) {
     each_row(rows, [&](long i) {
-        const Row<float> to(out, i, columns);
+        const Row<T> to(out, i, columns);
         const float factor = float(double(scale) / sums[i]);
         const long label = labels[i] - first;
         each_column(columns, [&](long at) {
@@ -212,11 +229,12 @@ extern "C" __global__ void cross_entropy_backward(float* out, const double* sums
     });
 }
 
-extern "C" __global__ void softmax_cross_entropy(float* dlogits, const float* logits, const long* labels, const double* weights,
-                                                 double* losses, long* right, long rows, long columns, double scale) {
+template <class T>
+HPCAI_TILE void softmax_cross_entropy(T* dlogits, const T* logits, const long* labels, const double* weights, double* losses,
+                                      long* right, long rows, long columns, double scale) {
     each_row(rows, [&](long i) {
-        const Row<const float> in(logits, i, columns);
-        const Row<float> out(dlogits, i, columns);
+        const Row<const T> in(logits, i, columns);
+        const Row<T> out(dlogits, i, columns);
         const long label = labels[i];
         const bool known = label >= 0 && label < columns;
         std::uint64_t best = 0;
@@ -241,38 +259,140 @@ extern "C" __global__ void softmax_cross_entropy(float* dlogits, const float* lo
             out.put(own, at);
         });
         if (threadIdx.x == 0) {
-            losses[i] = weight * (std::log(total) - (known ? double(in.x[label]) - double(top) : 0.0));
+            losses[i] = weight * (std::log(total) - (known ? double(to_f32(in.x[label])) - double(top) : 0.0));
             right[i] = known && std::uint32_t(~label) == std::uint32_t(best);
         }
     });
 }
 
-extern "C" __global__ void __launch_bounds__(256) column_sums(float* parts, const float* x, long rows, long columns, long of_part) {
+template <class T>
+HPCAI_TILE void column_sums(float* parts, const T* x, long rows, long columns, long of_part) {
     sum_columns<1>(&parts, rows, columns, of_part, [&](long i, long at, float (*sums)[kColumns]) {
         float own[kColumns];
-        Row<const float>(x, i, columns).get(own, at);
+        Row<const T>(x, i, columns).get(own, at);
         for (int k = 0; k < kColumns; ++k) sums[0][k] += own[k];
     });
 }
 
-extern "C" __global__ void __launch_bounds__(256) multiply_and_sum(float* x, const float* by, float* parts, long rows, long columns,
-                                                                   long of_part) {
+template <class T>
+HPCAI_TILE void multiply_and_sum(T* x, const T* by, float* parts, long rows, long columns, long of_part) {
     sum_columns<1>(&parts, rows, columns, of_part, [&](long i, long at, float (*sums)[kColumns]) {
         float own[kColumns], factors[kColumns];
-        const Row<float> row(x, i, columns);
-        row.get(own, at), Row<const float>(by, i, columns).get(factors, at);
+        const Row<T> row(x, i, columns);
+        row.get(own, at), Row<const T>(by, i, columns).get(factors, at);
         for (int k = 0; k < kColumns; ++k) own[k] *= factors[k], sums[0][k] += own[k];
         row.put(own, at);
     });
 }
 
-extern "C" __global__ void __launch_bounds__(256) layer_norm_gradients(float* of_weight, float* of_bias, const float* dy, const float* x,
-                                                                       const float* mean, const float* inverse, long rows, long columns,
-                                                                       long of_part) {
+template <class T>
+HPCAI_TILE void layer_norm_gradients(float* of_weight, float* of_bias, const T* dy, const T* x, const float* mean, const float* inverse,
+                                     long rows, long columns, long of_part) {
     float* const parts[] = {of_weight, of_bias};
     sum_columns<2>(parts, rows, columns, of_part, [&](long i, long at, float (*sums)[kColumns]) {
         float own[kColumns], slope[kColumns];
-        Row<const float>(x, i, columns).get(own, at), Row<const float>(dy, i, columns).get(slope, at);
+        Row<const T>(x, i, columns).get(own, at), Row<const T>(dy, i, columns).get(slope, at);
         for (int k = 0; k < kColumns; ++k) sums[0][k] += slope[k] * ((own[k] - mean[i]) * inverse[i]), sums[1][k] += slope[k];
     });
 }
+
+// total and correct = the sums of what row(i, loss, hits) adds for each row.
+template <class Work>
+HPCAI_TILE void sum_rows(double* total, long* correct, long rows, Work row) {
+    double loss = 0.0;
+    long hits = 0;
+    for (long i = threadIdx.x; i < rows; i += blockDim.x) row(i, loss, hits);
+    loss = over_block<Add>(loss);
+    hits = over_block<Add>(hits);
+    if (threadIdx.x == 0) *total = loss, *correct = hits;
+}
+
+}  // namespace hpcai
+
+using namespace hpcai;
+
+extern "C" __global__ void sum_losses(double* total, long* correct, const double* losses, const long* right, long rows) {
+    sum_rows(total, correct, rows, [&](long i, double& loss, long& hits) { loss += losses[i], hits += right[i]; });
+}
+
+extern "C" __global__ void cross_entropy_totals(double* total, long* correct, const double* sums, const double* picked, long rows) {
+    sum_rows(total, correct, rows, [&](long i, double& loss, long& hits) {
+        loss += std::log(sums[i]) - picked[i];
+        hits += picked[i] == 0.0;
+    });
+}
+
+extern "C" __global__ void __launch_bounds__(256) sum_parts(float* first, float* second, const float* parts, long count, long columns) {
+    float* const totals[] = {first, second};
+    sum_columns<2>(totals, count, columns, count, [&](long i, long at, float (*sums)[kColumns]) {
+        for (int s = 0; s < 2; ++s) {
+            float own[kColumns] = {};
+            if (totals[s]) Row<const float>(parts, s * count + i, columns).get(own, at);
+            for (int k = 0; k < kColumns; ++k) sums[s][k] += own[k];
+        }
+    });
+}
+
+#define KERNELS(S, T)                                                                                                            \
+    extern "C" __global__ void relu_##S(T* out, const T* x, long n) {                                                            \
+        map_elements(out, n, Relu{}, x);                                                                                         \
+    }                                                                                                                            \
+    extern "C" __global__ void relu_backward_##S(T* dx, const T* dy, const T* y, long n) {                                       \
+        map_elements(dx, n, Relu{}, dy, y);                                                                                      \
+    }                                                                                                                            \
+    extern "C" __global__ void gelu_##S(T* out, const T* x, long n) {                                                            \
+        map_elements(out, n, Gelu{}, x);                                                                                         \
+    }                                                                                                                            \
+    extern "C" __global__ void gelu_backward_##S(T* dx, const T* dy, const T* x, long n) {                                       \
+        map_elements(dx, n, Gelu{}, dy, x);                                                                                      \
+    }                                                                                                                            \
+    extern "C" __global__ void add_##S(T* out, const T* a, const T* b, long n) {                                                 \
+        map_elements(out, n, Add{}, a, b);                                                                                       \
+    }                                                                                                                            \
+    extern "C" __global__ void repeat_row_##S(T* out, const T* row, long rows, long columns) {                                   \
+        repeat_row(out, row, rows, columns);                                                                                     \
+    }                                                                                                                            \
+    extern "C" __global__ void bias_gelu_##S(T* y, T* slope, const T* bias, long rows, long columns, bool by_tanh) {             \
+        bias_gelu(y, slope, bias, rows, columns, by_tanh);                                                                       \
+    }                                                                                                                            \
+    extern "C" __global__ void layer_norm_##S(                                                                                   \
+        T* y, float* mean, float* inverse, const T* x, const T* weight, const T* bias, long rows, long columns, float epsilon,   \
+        float offset) {                                                                                                          \
+        layer_norm(y, mean, inverse, x, weight, bias, rows, columns, epsilon, offset);                                           \
+    }                                                                                                                            \
+    extern "C" __global__ void layer_norm_backward_##S(                                                                          \
+        T* dx, const T* dy, const T* x, const float* mean, const float* inverse, const T* weight, long rows, long columns,       \
+        bool centred, float offset) {                                                                                            \
+        layer_norm_backward(dx, dy, x, mean, inverse, weight, rows, columns, centred, offset);                                   \
+    }                                                                                                                            \
+    extern "C" __global__ void row_max_##S(float* top, const T* x, long rows, long columns) {                                    \
+        row_max(top, x, rows, columns);                                                                                          \
+    }                                                                                                                            \
+    extern "C" __global__ void exponentials_##S(                                                                                 \
+        T* out, double* sums, double* picked, const T* x, const float* top, const long* labels, long rows, long columns,         \
+        long first) {                                                                                                            \
+        exponentials(out, sums, picked, x, top, labels, rows, columns, first);                                                   \
+    }                                                                                                                            \
+    extern "C" __global__ void cross_entropy_backward_##S(                                                                       \
+        T* out, const double* sums, const long* labels, long rows, long columns, long first, float scale) {                      \
+        cross_entropy_backward(out, sums, labels, rows, columns, first, scale);                                                  \
+    }                                                                                                                            \
+    extern "C" __global__ void softmax_cross_entropy_##S(                                                                        \
+        T* dlogits, const T* logits, const long* labels, const double* weights, double* losses, long* right, long rows,          \
+        long columns, double scale) {                                                                                            \
+        softmax_cross_entropy(dlogits, logits, labels, weights, losses, right, rows, columns, scale);                            \
+    }                                                                                                                            \
+    extern "C" __global__ void __launch_bounds__(256) column_sums_##S(                                                           \
+        float* parts, const T* x, long rows, long columns, long of_part) {                                                       \
+        column_sums(parts, x, rows, columns, of_part);                                                                           \
+    }                                                                                                                            \
+    extern "C" __global__ void __launch_bounds__(256) multiply_and_sum_##S(                                                      \
+        T* x, const T* by, float* parts, long rows, long columns, long of_part) {                                                \
+        multiply_and_sum(x, by, parts, rows, columns, of_part);                                                                  \
+    }                                                                                                                            \
+    extern "C" __global__ void __launch_bounds__(256) layer_norm_gradients_##S(                                                  \
+        float* of_weight, float* of_bias, const T* dy, const T* x, const float* mean, const float* inverse, long rows,           \
+        long columns, long of_part) {                                                                                            \
+        layer_norm_gradients(of_weight, of_bias, dy, x, mean, inverse, rows, columns, of_part);                                  \
+    }
+HPCAI_EACH_STORAGE(KERNELS)

@@ -7,7 +7,7 @@ namespace hpcai {
 
 constexpr int kColumns = 4;
 
-// A row of a contiguous matrix.
+// A row of a contiguous matrix of float, bf16 or fp16, which is read and written as f32.
 template <class T>
 struct Row {
     T* x;
@@ -15,9 +15,8 @@ struct Row {
     bool aligned;
     HPCAI_TILE Row(T* matrix, long row, long columns)
         : x(matrix + row * columns), columns(columns), aligned(columns % kColumns == 0 && phase<kColumns>(matrix) == 0) {}
-    template <class Own>
-    HPCAI_TILE void get(Own* own, long at) const { load<kColumns>(own, x, at, columns, aligned); }
-    HPCAI_TILE void put(const T* own, long at) const { store<kColumns>(x, own, at, columns, aligned); }
+    HPCAI_TILE void get(float* own, long at) const { load_f32<kColumns>(own, x, at, columns, aligned); }
+    HPCAI_TILE void put(const float* own, long at) const { store_f32<kColumns>(x, own, at, columns, aligned); }
 };
 
 // work(row) for all rows; all threads of a block take the same rows.

@@ -1,21 +1,24 @@
-// Embeddings and dropout on f32, with the bits of hpcai/ops/sequence.py. Blocks of embeddings are of whole warps.
+// Embeddings and dropout, for f32 with the bits of hpcai/ops/sequence.py. Blocks of embeddings are of whole warps. S is f32, bf16
+// or f16: the type of activations, their gradients and tables. Arithmetic and the tables' gradients are f32.
 //
-//   embed(y, const long* tokens, table, positions, rows, columns, long first, long entries, long context)       positions may be null
+//   embed_S(y, const long* tokens, table, positions, rows, columns, long first, long entries, long context)   positions may be null
+//   sort_tokens(long* order, long* sorted, const long* tokens, long count)      order: the positions of the sorted tokens
 //   starts(long* begin, const long* sorted, long count, long first, long entries)      where each entry's tokens begin among sorted ones
-//   embed_gradients(dtable, dy, const long* order, const long* begin, entries, columns)     order: the positions of the sorted tokens
-//   position_gradients(dpositions, dy, context, columns, long rows)
-//   dropout(y, x, long n, unsigned long key, unsigned long first, unsigned long limit, float scale)
+//   embed_gradients_S(dtable, dy, const long* order, const long* begin, entries, columns)
+//   position_gradients_S(dpositions, dy, context, columns, long rows)
+//   dropout_S(y, x, long n, unsigned long key, unsigned long first, unsigned long limit, float scale)
 #include "hpcai/counter.hpp"
 #include "rows.hpp"
 
-using namespace hpcai;
+namespace hpcai {
 
-extern "C" __global__ void embed(float* y, const long* tokens, const float* table, const float* positions, long rows, long columns,
-                                 long first, long entries, long context) {
+template <class T>
+HPCAI_TILE void embed(T* y, const long* tokens, const T* table, const T* positions, long rows, long columns, long first,
+                      long entries, long context) {
     each_row(rows, [&](long i) {
         const long entry = tokens[i] - first;
         const bool known = entry >= 0 && entry < entries;
-        const Row<const float> from(table, entry, columns), place(positions, positions ? i % context : 0, columns);
+        const Row<const T> from(table, entry, columns), place(positions, positions ? i % context : 0, columns);
         each_column(columns, [&](long at) {
             float own[kColumns] = {}, more[kColumns];
             if (known) from.get(own, at);
@@ -23,9 +26,68 @@ extern "C" __global__ void embed(float* y, const long* tokens, const float* tabl
                 place.get(more, at);
                 for (int k = 0; k < kColumns; ++k) own[k] += more[k];
             }
-            Row<float>(y, i, columns).put(own, at);
+            Row<T>(y, i, columns).put(own, at);
         });
     });
+}
+
+// The rows of dy are added in the order of their positions.
+template <class T>
+HPCAI_TILE void embed_gradients(float* dtable, const T* dy, const long* order, const long* begin, long entries, long columns) {
+    each_row(entries, [&](long entry) {
+        const long end = begin[entry + 1];
+        each_column(columns, [&](long at) {
+            float sum[kColumns] = {}, own[kColumns];
+#pragma unroll 8
+            for (long i = begin[entry]; i < end; ++i) {  // rows that are loaded together
+                Row<const T>(dy, order[i], columns).get(own, at);
+                for (int k = 0; k < kColumns; ++k) sum[k] += own[k];
+            }
+            Row<float>(dtable, entry, columns).put(sum, at);
+        });
+    });
+}
+
+template <class T>
+HPCAI_TILE void position_gradients(float* dpositions, const T* dy, long context, long columns, long rows) {
+    each_row(context, [&](long place) {
+        each_column(columns, [&](long at) {
+            float sum[kColumns] = {}, own[kColumns];
+            for (long i = place; i < rows; i += context) {
+                Row<const T>(dy, i, columns).get(own, at);
+                for (int k = 0; k < kColumns; ++k) sum[k] += own[k];
+            }
+            Row<float>(dpositions, place, columns).put(sum, at);
+        });
+    });
+}
+
+template <class T>
+HPCAI_TILE void dropout(T* y, const T* x, long n, unsigned long key, unsigned long first, unsigned long limit, float scale) {
+    const long step = long(gridDim.x) * blockDim.x * 4;
+    const bool aligned = phase<4>(x) == 0 && phase<4>(y) == 0;
+    for (long at = (long(blockIdx.x) * blockDim.x + threadIdx.x) * 4; at < n; at += step) {
+        float own[4];
+        load_f32<4>(own, x, at, n, aligned);
+        for (int j = 0; j < 4; ++j) own[j] = random_of_two(key, first + at + j) >= limit ? own[j] * scale : 0.0f;
+        store_f32<4>(y, own, at, n, aligned);
+    }
+}
+
+}  // namespace hpcai
+
+using namespace hpcai;
+
+// A stable sort in one launch: each token counts those that go before it. Cost: count^2 comparisons.
+extern "C" __global__ void sort_tokens(long* order, long* sorted, const long* tokens, long count) {
+    for (long i = long(blockIdx.x) * blockDim.x + threadIdx.x; i < count; i += long(gridDim.x) * blockDim.x) {
+        const long token = tokens[i];
+        long place = 0;
+#pragma unroll 8
+        for (long j = 0; j < count; ++j) place += (tokens[j] < token) | ((tokens[j] == token) & (j < i));
+        order[place] = i;
+        sorted[place] = token;
+    }
 }
 
 extern "C" __global__ void starts(long* begin, const long* sorted, long count, long first, long entries) {
@@ -40,44 +102,21 @@ extern "C" __global__ void starts(long* begin, const long* sorted, long count, l
     }
 }
 
-// The rows of dy are added in the order of their positions.
-extern "C" __global__ void embed_gradients(float* dtable, const float* dy, const long* order, const long* begin, long entries,
-                                           long columns) {
-    each_row(entries, [&](long entry) {
-        const long end = begin[entry + 1];
-        each_column(columns, [&](long at) {
-            float sum[kColumns] = {}, own[kColumns];
-#pragma unroll 8
-            for (long i = begin[entry]; i < end; ++i) {  // rows that are loaded together
-                Row<const float>(dy, order[i], columns).get(own, at);
-                for (int k = 0; k < kColumns; ++k) sum[k] += own[k];
-            }
-            Row<float>(dtable, entry, columns).put(sum, at);
-        });
-    });
-}
-
-extern "C" __global__ void position_gradients(float* dpositions, const float* dy, long context, long columns, long rows) {
-    each_row(context, [&](long place) {
-        each_column(columns, [&](long at) {
-            float sum[kColumns] = {}, own[kColumns];
-            for (long i = place; i < rows; i += context) {
-                Row<const float>(dy, i, columns).get(own, at);
-                for (int k = 0; k < kColumns; ++k) sum[k] += own[k];
-            }
-            Row<float>(dpositions, place, columns).put(sum, at);
-        });
-    });
-}
-
-extern "C" __global__ void dropout(float* y, const float* x, long n, unsigned long key, unsigned long first, unsigned long limit,
-                                   float scale) {
-    const long step = long(gridDim.x) * blockDim.x * 4;
-    const bool aligned = phase<4>(x) == 0 && phase<4>(y) == 0;
-    for (long at = (long(blockIdx.x) * blockDim.x + threadIdx.x) * 4; at < n; at += step) {
-        float own[4];
-        load<4>(own, x, at, n, aligned);
-        for (int j = 0; j < 4; ++j) own[j] = random_of_two(key, first + at + j) >= limit ? own[j] * scale : 0.0f;
-        store<4>(y, own, at, n, aligned);
+#define KERNELS(S, T)                                                                                                            \
+    extern "C" __global__ void embed_##S(                                                                                        \
+        T* y, const long* tokens, const T* table, const T* positions, long rows, long columns, long first, long entries,         \
+        long context) {                                                                                                          \
+        embed(y, tokens, table, positions, rows, columns, first, entries, context);                                              \
+    }                                                                                                                            \
+    extern "C" __global__ void embed_gradients_##S(                                                                              \
+        float* dtable, const T* dy, const long* order, const long* begin, long entries, long columns) {                          \
+        embed_gradients(dtable, dy, order, begin, entries, columns);                                                             \
+    }                                                                                                                            \
+    extern "C" __global__ void position_gradients_##S(float* dpositions, const T* dy, long context, long columns, long rows) {   \
+        position_gradients(dpositions, dy, context, columns, rows);                                                              \
+    }                                                                                                                            \
+    extern "C" __global__ void dropout_##S(                                                                                      \
+        T* y, const T* x, long n, unsigned long key, unsigned long first, unsigned long limit, float scale) {                    \
+        dropout(y, x, n, key, first, limit, scale);                                                                              \
     }
-}
+HPCAI_EACH_STORAGE(KERNELS)

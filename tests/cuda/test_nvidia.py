@@ -29,7 +29,7 @@ WIDE = {
     "integers.cu": {"block_tops": (4, 2), "encode_u8": (2, 2), "decode_u8": (0, 2)},
     "optimizers.cu": {"adam": (4, 3), "sum_of_squares_f32": (1, 0)},
     "select.cu": {"find_largest": (2, 1), "count_chosen": (4, 0)},
-    "rows.cu": {"layer_norm": (2, 1), "bias_gelu": (2, 2)},
+    "rows.cu": {"layer_norm_f32": (2, 1), "bias_gelu_f32": (2, 2), "add_bf16": (2, 1), "gelu_f16": (1, 1)},
 }
 """Loads and stores of 16 bytes that a kernel has at least: all of its f32 arrays, and 16-bit ones that are alone."""
 

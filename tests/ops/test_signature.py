@@ -85,6 +85,8 @@ CASES = {
         {("rows", "first dim long"), ("out", "other dtype")},
     ),
     "add_bias_into": ({"y": f(3, 4), "bias": f(4)}, (), {("y", fault) for fault in FIRST[:2]}),
+    "add_into": ({"out": f(3, 4), "a": f(3, 4), "b": f(3, 4)}, (), set()),
+    "cross_entropy_totals": ({"sums": abs(wide(3)), "picked": wide(3)}, (), set()),
     "relu_into": ({"out": f(3, 4), "x": f(3, 4)}, (), set()),
     "relu_backward_into": ({"dx": f(3, 4), "dy": f(3, 4), "y": f(3, 4)}, (), set()),
     "gelu_into": ({"out": f(3, 4), "x": f(3, 4)}, (), set()),

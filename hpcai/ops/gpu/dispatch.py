@@ -33,6 +33,6 @@ def implementation(operation: Callable[..., Any]) -> Callable[..., Any]:
         return KERNELS.get(name, reference)
 
     def by_dtype(first: Array, *more: Any) -> Any:
-        return (KERNELS[name] if first.dtype == np.float32 else reference)(first, *more)
+        return (reference if first.dtype == np.float64 else KERNELS[name])(first, *more)
 
     return by_dtype

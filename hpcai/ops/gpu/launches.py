@@ -56,6 +56,16 @@ def launch(like: Array, file: str, name: str, threads: int, *arguments: Any, blo
         compiled.kernel(xp, device, file, name)((blocks,), (block,), arguments)
 
 
+def require_reachable(xp: Any, x: Any, device: int) -> None:
+    """Raise ValueError unless kernels on GPU `device` can address x."""
+    peer = x.data.device_id
+    if not enable_peer_access(xp, peer):
+        raise ValueError(
+            f"expected arrays on the current GPU {device} or a peer of it, got one on GPU {peer}; "
+            f"call cupy.cuda.Device({peer}).use() in this thread first"
+        )
+
+
 def launch_rows(like: Array, file: str, name: str, rows: int, columns: int, *arguments: Any) -> None:
     """Launch a kernel in which each block takes a row, and each thread four columns at a time."""
     block = max(32, min(THREADS, -(-columns // 128) * 32))
@@ -66,6 +76,11 @@ def kernel(function: Callable[..., Any]) -> Callable[..., Any]:
     """Register a function in KERNELS under its name."""
     KERNELS[function.__name__] = function
     return function
+
+
+def typed(name: str, x: Array) -> str:
+    """Return the name of a kernel's version for the dtype of x, such as gelu_bf16."""
+    return f"{name}_{SHORT_NAMES[x.dtype]}"
 
 
 def _pieces(x: Array) -> int:

@@ -1,5 +1,5 @@
-"""Launches of the CUDA kernels of layers and optimizers; see launches.py. The kernels are for f32: dispatch.py gives f64 to the
-references.
+"""Launches of the CUDA kernels of layers and optimizers; see launches.py. The kernels compute in f32: dispatch.py gives f64 to
+the references.
 """
 
 from __future__ import annotations
@@ -11,11 +11,12 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array, namespace
-from hpcai.ops.gpu.launches import NULL, THREADS, _pieces, kernel, launch, launch_rows
+from hpcai.ops.gpu import cublas
+from hpcai.ops.gpu.launches import NULL, THREADS, _pieces, kernel, launch, launch_rows, typed
 from hpcai.ops.reference import rows
 
 F32_ONLY: set[str] = set()
-"""The operations whose kernel is for f32 only."""
+"""The operations whose kernel computes in f32, and so takes no f64."""
 
 ROWS_OF_PART, SQUARES_OF_PART = 128, 16384
 """Rows in one partial sum of columns, and elements in one partial sum of squares."""
@@ -86,58 +87,88 @@ def sum_of_squares(x: Array) -> Array:
 
 # rows.cu
 
+MAX_PARTS = 1024
+"""The most partial sums of a column."""
+
+
+@kernel
+def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Array:
+    """Multiply by cuBLAS. The sums begin at the bias, so that a 16-bit result is rounded once."""
+    if bias is None:
+        return cublas.gemm(out, a, b)
+    if out.dtype == np.float64:
+        out[...] = bias
+    else:
+        launch_rows(out, "rows.cu", typed("repeat_row", out), *out.shape, out, bias, *out.shape)
+    return cublas.gemm(out, a, b, beta=1.0)
+
+
+@f32_kernel
+def add_into(out: Array, a: Array, b: Array) -> Array:  # noqa: D103
+    launch(out, "rows.cu", typed("add", out), _pieces(out), out, a, b, out.size)
+    return out
+
 
 @f32_kernel
 def relu_into(out: Array, x: Array) -> Array:  # noqa: D103
-    launch(out, "rows.cu", "relu", _pieces(x), out, x, x.size)
+    launch(out, "rows.cu", typed("relu", x), _pieces(x), out, x, x.size)
     return out
 
 
 @f32_kernel
 def relu_backward_into(dx: Array, dy: Array, y: Array) -> Array:  # noqa: D103
-    launch(dx, "rows.cu", "relu_backward", _pieces(y), dx, dy, y, y.size)
+    launch(dx, "rows.cu", typed("relu_backward", y), _pieces(y), dx, dy, y, y.size)
     return dx
 
 
 @f32_kernel
 def gelu_into(out: Array, x: Array) -> Array:  # noqa: D103
-    launch(out, "rows.cu", "gelu", _pieces(x), out, x, x.size)
+    launch(out, "rows.cu", typed("gelu", x), _pieces(x), out, x, x.size)
     return out
 
 
 @f32_kernel
 def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:  # noqa: D103
-    launch(dx, "rows.cu", "gelu_backward", _pieces(x), dx, dy, x, x.size)
+    launch(dx, "rows.cu", typed("gelu_backward", x), _pieces(x), dx, dy, x, x.size)
     return dx
 
 
 @f32_kernel
 def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool) -> Array:  # noqa: D103
-    launch_rows(y, "rows.cu", "bias_gelu", *y.shape, y, slope, bias, *y.shape, by_tanh)
+    launch_rows(y, "rows.cu", typed("bias_gelu", y), *y.shape, y, slope, bias, *y.shape, by_tanh)
     return y
 
 
 @f32_kernel
 def layer_norm_into(  # noqa: D103
-    y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array | None, epsilon: float = rows.EPSILON
+    y: Array,
+    mean: Array,
+    inverse: Array,
+    x: Array,
+    weight: Array,
+    bias: Array | None,
+    epsilon: float = rows.EPSILON,
+    offset: float = 0.0,
 ) -> Array:
-    shift = NULL if bias is None else bias
-    launch_rows(y, "rows.cu", "layer_norm", *y.shape, y, mean, inverse, x, weight, shift, *y.shape, np.float32(epsilon))
+    arrays = y, mean, inverse, x, weight, NULL if bias is None else bias
+    launch_rows(y, "rows.cu", typed("layer_norm", y), *y.shape, *arrays, *y.shape, np.float32(epsilon), np.float32(offset))
     return y
 
 
 @f32_kernel
 def layer_norm_backward_into(  # noqa: D103
-    dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, centred: bool
+    dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, centred: bool, offset: float = 0.0
 ) -> Array:
     arrays = dx, dy, x, mean, inverse, weight
-    launch_rows(dx, "rows.cu", "layer_norm_backward", *dx.shape, *arrays, *dx.shape, np.bool_(centred))
+    launch_rows(
+        dx, "rows.cu", typed("layer_norm_backward", x), *dx.shape, *arrays, *dx.shape, np.bool_(centred), np.float32(offset)
+    )
     return dx
 
 
 @f32_kernel
 def row_max_into(top: Array, x: Array) -> Array:  # noqa: D103
-    launch_rows(x, "rows.cu", "row_max", *x.shape, top, x, *x.shape)
+    launch_rows(x, "rows.cu", typed("row_max", x), *x.shape, top, x, *x.shape)
     return top
 
 
@@ -145,13 +176,13 @@ def row_max_into(top: Array, x: Array) -> Array:  # noqa: D103
 def exponentials_into(  # noqa: D103
     out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int
 ) -> None:
-    launch_rows(x, "rows.cu", "exponentials", *x.shape, out, sums, picked, x, top, labels, *x.shape, int(first))
+    launch_rows(x, "rows.cu", typed("exponentials", x), *x.shape, out, sums, picked, x, top, labels, *x.shape, int(first))
 
 
 @f32_kernel
 def cross_entropy_backward_into(out: Array, sums: Array, labels: Array, first: int, scale: float) -> Array:  # noqa: D103
     more = int(first), np.float32(scale)
-    launch_rows(out, "rows.cu", "cross_entropy_backward", *out.shape, out, sums, labels, *out.shape, *more)
+    launch_rows(out, "rows.cu", typed("cross_entropy_backward", out), *out.shape, out, sums, labels, *out.shape, *more)
     return out
 
 
@@ -171,19 +202,33 @@ def _cross_entropy(dlogits: Array, logits: Array, labels: Array, weights: Any, s
     xp, rows = namespace(logits), len(logits)
     losses, right = xp.empty(rows, np.float64), xp.empty(rows, np.int64)
     arrays = dlogits, logits, labels, weights, losses, right
-    launch_rows(logits, "rows.cu", "softmax_cross_entropy", *logits.shape, *arrays, *logits.shape, float(scale))
-    return losses.sum(), right.sum()
+    launch_rows(logits, "rows.cu", typed("softmax_cross_entropy", logits), *logits.shape, *arrays, *logits.shape, float(scale))
+    return _totals("sum_losses", losses, right)
+
+
+@kernel
+def cross_entropy_totals(sums: Array, picked: Array) -> tuple[Array, Array]:
+    """Launch the operation's kernel. Both sums stay on the device."""
+    return _totals("cross_entropy_totals", sums, picked)
+
+
+def _totals(name: str, first: Array, second: Array) -> tuple[Array, Array]:
+    """Return the sum of losses and the number of correct rows, which a kernel computes from two values of each row."""
+    xp = namespace(first)
+    total, correct = xp.empty((), np.float64), xp.empty((), np.int64)
+    launch(first, "rows.cu", name, THREADS, total, correct, first, second, len(first))
+    return total, correct
 
 
 @f32_kernel
 def column_sums_into(sums: Array, x: Array) -> Array:  # noqa: D103
-    _by_parts(x, lambda parts: launch(x, "rows.cu", "column_sums", *_columns(x), parts, x, *x.shape, ROWS_OF_PART), sums)
+    _sum_columns("column_sums", x, sums, None, lambda parts, _: (parts, x))
     return sums
 
 
 @f32_kernel
 def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:  # noqa: D103
-    _by_parts(x, lambda parts: launch(x, "rows.cu", "multiply_and_sum", *_columns(x), x, by, parts, *x.shape, ROWS_OF_PART), sums)
+    _sum_columns("multiply_and_sum", x, sums, None, lambda parts, _: (x, by, parts))
     return x
 
 
@@ -191,59 +236,75 @@ def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:  # noqa: D
 def layer_norm_gradients_into(  # noqa: D103
     dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array
 ) -> None:
-    def work(of_weight: Array, of_bias: Any = NULL) -> None:
-        arrays = of_weight, of_bias, dy, x, mean, inverse
-        launch(x, "rows.cu", "layer_norm_gradients", *_columns(x), *arrays, *x.shape, ROWS_OF_PART)
-
-    _by_parts(x, work, *([dweight] if dbias is None else [dweight, dbias]))
+    _sum_columns("layer_norm_gradients", x, dweight, dbias, lambda *parts: (*parts, dy, x, mean, inverse))
 
 
-def _columns(x: Array) -> tuple[int]:
-    """Return the number of threads that sum columns: one block for 128 columns of a part."""
-    return (THREADS * -(-len(x) // ROWS_OF_PART) * -(-x.shape[1] // 128),)
+def _sum_columns(name: str, x: Array, first: Array, second: Array | None, arrays: Callable[..., tuple[Any, ...]]) -> None:
+    """Write one or two sums over the rows of x. A kernel sums parts of the rows, and a second kernel adds the parts.
 
-
-def _by_parts(x: Array, work: Callable[..., None], *sums: Array) -> None:
-    """Sum columns in two stages: `work` writes one row for each part of x and each of `sums`; then add these rows."""
-    count = -(-len(x) // ROWS_OF_PART)
+    arrays(parts of first, parts of second): returns the first kernel's arrays.
+    """
+    count, columns = x.shape
+    sums = first, NULL if second is None else second
     if count == 0:
-        for out in sums:
-            out[...] = 0
-    elif count == 1:
-        work(*sums)
-    else:
-        parts = [namespace(x).empty((count, x.shape[1]), np.float32) for _ in sums]
-        work(*parts)
-        for out, part in zip(sums, parts, strict=True):
-            column_sums_into(out, part)
+        first.fill(0)
+        if second is not None:
+            second.fill(0)
+        return
+    of_part = max(ROWS_OF_PART, -(-count // MAX_PARTS))
+    parts = -(-count // of_part)
+    threads = THREADS * -(-columns // 128)  # a block takes 128 columns of a part
+    if parts == 1:
+        launch(x, "rows.cu", typed(name, x), threads, *arrays(*sums), count, columns, of_part)
+        return
+    partial = namespace(x).empty((parts if second is None else 2 * parts, columns), np.float32)
+    of_second = NULL if second is None else partial[parts:]
+    launch(x, "rows.cu", typed(name, x), threads * parts, *arrays(partial, of_second), count, columns, of_part)
+    launch(x, "rows.cu", "sum_parts", threads, *sums, partial, parts, columns)
 
 
 # sequence.cu
+
+MAX_COUNTED_TOKENS = 1 << 16
+"""The most tokens that sort_tokens takes; its cost is quadratic."""
 
 
 @f32_kernel
 def embed_into(y: Array, tokens: Array, table: Array, first: int, positions: Array | None) -> Array:  # noqa: D103
     position_table, context = (NULL, 1) if positions is None else (positions, len(positions))
-    launch_rows(y, "sequence.cu", "embed", *y.shape, y, tokens, table, position_table, *y.shape, int(first), len(table), context)
+    launch_rows(
+        y, "sequence.cu", typed("embed", y), *y.shape, y, tokens, table, position_table, *y.shape, int(first), len(table), context
+    )
     return y
 
 
 @f32_kernel
 def embed_gradients_into(dtable: Array, dpositions: Array | None, dy: Array, tokens: Array, first: int) -> None:  # noqa: D103
-    order = namespace(dy).argsort(tokens, kind="stable")
+    order, ordered = _sorted(tokens)
     entries, columns = dtable.shape
     begin = namespace(dy).empty(entries + 1, np.int64)
-    launch(dy, "sequence.cu", "starts", entries + 1, begin, tokens[order], tokens.size, int(first), entries)
-    launch_rows(dy, "sequence.cu", "embed_gradients", entries, columns, dtable, dy, order, begin, entries, columns)
+    launch(dy, "sequence.cu", "starts", entries + 1, begin, ordered, tokens.size, int(first), entries)
+    launch_rows(dy, "sequence.cu", typed("embed_gradients", dy), entries, columns, dtable, dy, order, begin, entries, columns)
     if dpositions is not None:
         shape = dpositions.shape
-        launch_rows(dy, "sequence.cu", "position_gradients", *shape, dpositions, dy, *shape, len(dy))
+        launch_rows(dy, "sequence.cu", typed("position_gradients", dy), *shape, dpositions, dy, *shape, len(dy))
+
+
+def _sorted(tokens: Array) -> tuple[Array, Array]:
+    """Return the stable order of tokens, and the tokens in that order. cupy's sort takes several launches, and may wait."""
+    xp, count = namespace(tokens), tokens.size
+    if count > MAX_COUNTED_TOKENS:
+        order = xp.argsort(tokens, kind="stable")
+        return order, tokens[order]
+    order, ordered = xp.empty(count, np.int64), xp.empty(count, np.int64)
+    launch(tokens, "sequence.cu", "sort_tokens", count, order, ordered, tokens, count, block=64)
+    return order, ordered
 
 
 @f32_kernel
 def dropout_into(y: Array, x: Array, key: int, first: int, rate: float) -> Array:  # noqa: D103
     numbers = np.uint64(key), np.uint64(first), np.uint64(round(rate * 2**32)), np.float32(1 / (1 - rate))
-    launch(y, "sequence.cu", "dropout", _pieces(x), y, x, x.size, *numbers)
+    launch(y, "sequence.cu", typed("dropout", x), _pieces(x), y, x, x.size, *numbers)
     return y
 
 

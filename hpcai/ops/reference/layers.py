@@ -204,6 +204,11 @@ def matmul_into(out, a, b, bias=None):
     return out if bias is None else add_bias_into(out, bias)
 
 
+def add_into(out, a, b):
+    """out = a + b."""
+    return namespace(out).add(a, b, out=out)
+
+
 def add_bias_into(y, bias):
     """y = y + bias, bias added to every row."""
     y += bias

@@ -60,8 +60,14 @@ def exponentials_into(out, sums, picked, x, top, labels, first=0):
     picked[...] = xp.where(hit, x.astype(np.float64) - top[:, None], 0).sum(1)
 
 
-def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON):
-    """y = (x - mean) * inverse * weight + bias of each row; without a bias the mean counts as 0."""
+def cross_entropy_totals(sums, picked):
+    """Return the sum of the rows' losses, and the number of rows whose label has the largest logit."""
+    return (namespace(sums).log(sums) - picked).sum(), (picked == 0).sum()
+
+
+def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON, offset=0.0):
+    """y = (x - mean) * inverse * (weight + offset) + bias of each row; without a bias the mean counts as 0."""
+    weight = weight + offset if offset else weight
     wide = x.astype(np.float64)
     middle = wide.mean(1) if bias is not None else namespace(x).zeros(len(x))
     off = wide - middle[:, None]
@@ -73,8 +79,9 @@ def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON):
     return y
 
 
-def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True):
+def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True, offset=0.0):
     """dx = the gradient of layer_norm_into's input."""
+    weight = weight + offset if offset else weight
     slope, normal = (dy * weight).astype(np.float64), (x - mean[:, None]) * inverse[:, None]
     shift = slope.mean(1, keepdims=True) if centred else 0
     dx[...] = (slope - shift - normal * (slope * normal).mean(1, keepdims=True)) * inverse[:, None]

@@ -1,0 +1,171 @@
+"""Matrix products by cuBLAS's gemmEx, which takes 16-bit factors, sums in f32, and can write the sums as f32.
+
+cupy.matmul cannot write f32 from 16-bit factors or add to its output, and it chooses TF32 for a whole process.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import threading
+from contextvars import ContextVar
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import DTYPES, Array, bfloat16, namespace
+from hpcai.ops.gpu.launches import cast_into, require_reachable
+
+USE_TF32 = ContextVar("use_tf32", default=False)
+"""Whether this thread's f32 products round their factors to TF32, for tensor cores. CUPY_TF32=1 chooses that too."""
+
+F32, F64 = DTYPES["f32"], DTYPES["f64"]
+
+DATA_TYPES = {F32: 0, F64: 1, DTYPES["f16"]: 2, bfloat16: 14}
+"""cudaDataType."""
+
+COMPUTE_32F, COMPUTE_64F, COMPUTE_32F_FAST_TF32 = 68, 70, 77
+"""cublasComputeType_t. With 16-bit factors COMPUTE_32F uses tensor cores."""
+
+OP_N, OP_T = 0, 1
+GEMM_DEFAULT = -1
+MATH_DISALLOW_REDUCED_PRECISION_REDUCTION = 16
+
+CUPY_COMPUTE_TYPE_TF32 = 7
+"""What cupy's get_compute_type returns under CUPY_TF32=1."""
+
+AMPERE = 80
+"""The first compute capability with products of bf16 and TF32."""
+
+MAX_SIZE = 2**31 - 1
+"""gemmEx takes sizes and leading dimensions as int."""
+
+
+class _Handle:
+    """One thread's cuBLAS handle for one GPU. cupy's own handle is left alone, since its modes belong to the user's program."""
+
+    def __init__(self, xp: Any, device: int):
+        self.library = xp.cuda.cublas
+        self.is_ampere = int(xp.cuda.Device(device).compute_capability) >= AMPERE
+        self.address = self.library.create()
+        self.owner = xp.cuda.device.Handle(self.address, self.library.destroy)
+        # Otherwise cuBLAS may add the parts of a long sum in the output's 16 bits.
+        self.library.setMathMode(self.address, MATH_DISALLOW_REDUCED_PRECISION_REDUCTION)
+
+
+class _Handles(threading.local):
+    """A thread's handles by device. A handle has one stream, which cupy sets before each call, so threads cannot share it."""
+
+    def __init__(self) -> None:
+        self.by_device: dict[int, _Handle] = {}
+
+
+_handles = _Handles()
+
+
+def gemm(out: Array, a: Array, b: Array, alpha: float = 1.0, beta: float = 0.0) -> Array:
+    """out = alpha a b + beta out, on the current GPU and stream. With beta = 0, out is not read. Returns out.
+
+    a, b: (m, k) and (k, n), of one dtype. A factor is copied only if neither its rows nor its columns are contiguous.
+    out: (m, n) with contiguous rows; of the factors' dtype, or f32 for 16-bit factors.
+    Raises: ValueError for a size that cuBLAS does not take.
+    """
+    (m, k), n = a.shape, b.shape[1]
+    if not out.size:
+        return out
+    if k == 0:
+        return _scale(out, beta)
+    xp = namespace(out)
+    device = xp.cuda.get_device_id()
+    handle = _handles.by_device.get(device)
+    if handle is None:
+        handle = _handles.by_device[device] = _Handle(xp, device)
+    dtype = a.dtype
+    if not handle.is_ampere and dtype == bfloat16:
+        return _gemm_in_f32(out, a, b, alpha, beta)
+    a, a_operation, a_leading = _operand(a)
+    b, b_operation, b_leading = _operand(b)
+    out_leading = out.strides[0] // out.itemsize if m > 1 else n
+    if max(m, n, k, a_leading, b_leading, out_leading) > MAX_SIZE:
+        raise ValueError(f"matmul: expected sizes and strides below 2**31 on a GPU, got {a.shape} times {b.shape}; split them")
+    for x in (out, a, b):
+        if x.data.device_id != device:
+            require_reachable(xp, x, device)
+    compute_type = _compute_type(xp, handle, dtype)
+    host_alpha, host_beta = _scalars(alpha, beta, compute_type)
+    # cuBLAS reads a matrix by columns, so it sees each array transposed and computes out^T = b^T a^T.
+    handle.library.gemmEx(
+        handle.address,
+        *(b_operation, a_operation, n, m, k),
+        ctypes.addressof(host_alpha),
+        *(b.data.ptr, DATA_TYPES[dtype], b_leading),
+        *(a.data.ptr, DATA_TYPES[dtype], a_leading),
+        ctypes.addressof(host_beta),
+        *(out.data.ptr, DATA_TYPES[out.dtype], out_leading),
+        compute_type,
+        GEMM_DEFAULT,
+    )
+    return out
+
+
+def _scale(out: Array, beta: float) -> Array:
+    """Finish a product of no terms, whose factors have no address for cuBLAS."""
+    if beta == 0:
+        out.fill(0)
+    elif beta != 1:
+        out *= beta
+    return out
+
+
+def _operand(x: Any) -> tuple[Any, int, int]:
+    """Return a factor or its contiguous copy, whether cuBLAS transposes it, and its leading dimension."""
+    rows, columns = x.shape
+    if x.flags.c_contiguous:
+        return x, OP_N, columns
+    if x.flags.f_contiguous:
+        return x, OP_T, rows
+    row_stride, column_stride = x.strides
+    size = x.itemsize
+    if column_stride == size and row_stride >= columns * size and row_stride % size == 0:
+        return x, OP_N, row_stride // size
+    if row_stride == size and column_stride >= rows * size and column_stride % size == 0:
+        return x, OP_T, column_stride // size
+    return _contiguous(x), OP_N, columns
+
+
+def _contiguous(x: Array) -> Array:
+    return namespace(x).ascontiguousarray(x)
+
+
+def _compute_type(xp: Any, handle: _Handle, dtype: np.dtype) -> int:
+    if dtype == F64:
+        return COMPUTE_64F
+    if dtype == F32 and handle.is_ampere and (USE_TF32.get() or xp._core.get_compute_type(F32) == CUPY_COMPUTE_TYPE_TF32):
+        return COMPUTE_32F_FAST_TF32
+    return COMPUTE_32F
+
+
+@functools.lru_cache(64)
+def _scalars(alpha: float, beta: float, compute_type: int) -> tuple[Any, Any]:
+    """Return alpha and beta in the host's memory, where cuBLAS reads them before it returns."""
+    scalar = ctypes.c_double if compute_type == COMPUTE_64F else ctypes.c_float
+    return scalar(alpha), scalar(beta)
+
+
+def _gemm_in_f32(out: Array, a: Array, b: Array, alpha: float, beta: float) -> Array:
+    """Multiply bf16 factors on a GPU that has no such product: the same sums, from copies in f32."""
+    if out.dtype == F32:
+        return gemm(out, _widened(a), _widened(b), alpha, beta)
+    xp = namespace(out)
+    sums = _widened(_contiguous(out)) if beta else xp.empty(out.shape, F32)
+    gemm(sums, _widened(a), _widened(b), alpha, beta)
+    if out.flags.c_contiguous:
+        return cast_into(out, sums)
+    out[...] = cast_into(xp.empty(out.shape, out.dtype), sums)
+    return out
+
+
+def _widened(x: Array) -> Array:
+    if x.flags.f_contiguous and not x.flags.c_contiguous:
+        return _widened(x.T).T
+    return cast_into(namespace(x).empty(x.shape, F32), _contiguous(x))

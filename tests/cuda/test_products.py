@@ -1,0 +1,97 @@
+"""Products on a GPU: values for every layout of the factors, and what cuBLAS is asked for."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+
+import numpy as np
+import pytest
+
+from hpcai import ops
+from hpcai.core.xp import DTYPES
+from hpcai.ops.gpu import cublas
+from tests import device as devices
+from tests.cuda.launched import needs_compiler
+
+pytestmark = needs_compiler
+
+LAYOUTS = {
+    "contiguous": lambda x, move: move(x),
+    "transposed": lambda x, move: move(np.ascontiguousarray(x.T)).T,
+    "some columns": lambda x, move: move(np.hstack([x, x, x]))[:, x.shape[1] : 2 * x.shape[1]],
+    "some columns, transposed": lambda x, move: move(np.ascontiguousarray(np.vstack([x, x]).T))[:, len(x) :].T,
+}
+"""Each returns the matrix x on the device, in a layout that cuBLAS reads in place."""
+
+TYPES = [("f32", "f32"), ("f64", "f64"), ("bf16", "bf16"), ("bf16", "f32"), ("f16", "f16"), ("f16", "f32")]
+"""Of the factors, and of the result."""
+
+
+@pytest.fixture
+def xp():
+    return devices.library("cupy")
+
+
+def integers(dtype, *shape, seed=0):
+    """Return values whose products have exact sums in f32, which 16 bits do not hold."""
+    return np.random.default_rng([seed, *shape]).integers(-60, 61, shape).astype(DTYPES[dtype])
+
+
+def exact(a, b):
+    return a.astype(np.float64) @ b.astype(np.float64)
+
+
+def kinds_of(recorded):
+    return [call.name if call.kind == "gemm" else call.kind for call in recorded if call.kind != "allocation"]
+
+
+@pytest.mark.parametrize(("factors", "result"), TYPES)
+@pytest.mark.parametrize(("m", "k", "n"), [(5, 7, 3), (1, 4, 6), (6, 1, 2), (3, 5, 1), (3, 0, 2), (0, 3, 2)])
+def test_a_product_with_its_bias_is_rounded_once(xp, factors, result, m, k, n):
+    a, b, bias = integers(factors, m, k), integers(factors, k, n, seed=1), integers(result, n)
+    for of_a, of_b in itertools.product(LAYOUTS.values(), repeat=2):
+        for shift in (None, bias):
+            out = xp.asarray(np.full((m, n), np.nan, DTYPES[result]))
+            ops.matmul_into(out, of_a(a, xp.asarray), of_b(b, xp.asarray), devices.on(xp, shift))
+            expected = exact(a, b) + (0 if shift is None else shift.astype(np.float64))
+            np.testing.assert_array_equal(out.get(), expected.astype(DTYPES[result]))
+
+
+def test_a_factor_without_contiguous_rows_or_columns_is_copied(xp):
+    a, b = integers("f32", 6, 8), integers("f32", 4, 3)
+    out = ops.matmul_into(xp.empty((3, 3), np.float32), xp.asarray(a)[::2, ::2], xp.asarray(b)[::-1])
+    np.testing.assert_array_equal(out.get(), exact(a[::2, ::2], b[::-1]))
+
+
+def test_a_product_is_scaled_and_added_to_some_columns(xp):
+    a, b, before = integers("bf16", 4, 5), integers("bf16", 5, 3), integers("f32", 4, 8)
+    out = xp.asarray(before)
+    cublas.gemm(out[:, 2:5], xp.asarray(a), xp.asarray(b), alpha=0.5, beta=2.0)
+    before[:, 2:5] = 0.5 * exact(a, b) + 2 * before[:, 2:5]
+    np.testing.assert_array_equal(out.get(), before)
+
+
+def test_other_mixtures_of_dtypes_are_refused(xp):
+    for out, a, b in [
+        ("bf16", "f32", "f32"),
+        ("f32", "bf16", "f16"),
+        ("f32", "f32", "bf16"),
+        ("f16", "bf16", "bf16"),
+        ("f64", "f16", "f16"),
+    ]:
+        with pytest.raises(TypeError, match="matmul_into: expected"):
+            ops.matmul_into(*(xp.empty((2, 2), DTYPES[name]) for name in (out, a, b)))
+
+
+def test_the_host_refuses_16_bits_that_a_gpu_has_taken(xp):
+    x = integers("bf16", 2, 2)
+    ops.matmul_into(*(xp.asarray(x) for _ in range(3)))
+    with pytest.raises(TypeError, match="float32 or float64, got bfloat16"):
+        ops.matmul_into(x.copy(), x, x)
+
+
+def test_sizes_beyond_32_bits_are_refused(xp):
+    x = xp.asarray(integers("f32", 1, 1))
+    with pytest.raises(ValueError, match=r"below 2\*\*31"):
+        cublas.gemm(xp.empty((1, 1), np.float32), *(xp.ndarray(shape, np.float32, x.data) for shape in [(1, 2**31), (2**31, 1)]))
