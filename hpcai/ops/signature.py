@@ -18,6 +18,7 @@ check hyper-parameters, since training with a value out of range would run, but 
 
 Cost: each combination of dtypes and shapes is examined once. A native check (kernels/cpu/signature.cpp) accepts a call like an
 earlier accepted one in 1 us, or leaves the decision to the check in Python. Without kernels a check takes 10 us.
+gpu/cached_checks.py does the same for GPU arrays.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ import numpy as np
 
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import shapes
-from hpcai.ops.gpu import device
+from hpcai.ops.gpu import cached_checks, device
 from hpcai.ops.shapes import Rule, described
 
 try:
@@ -165,12 +166,16 @@ def _with_checks(operation: Any, signature: inspect.Signature, rules: list[Rule]
 
 def _trusted(operation: Any, positions: list[tuple[int, str]]) -> Callable[..., Any]:
     first = positions[0][0]
+    by_types: dict[tuple[type, ...], Callable[..., Any]] = {}
 
     def trusted(*args: Any) -> Any:
         if type(args[first]) is np.ndarray:
             return operation(*args)
-        on_device = device.implementation_for(operation, [name for _, name in positions], [args[at] for at, _ in positions])
-        return (on_device or operation)(*args)
+        kinds = tuple(map(type, args))
+        if (run := by_types.get(kinds)) is None:
+            on_device = device.implementation_for(operation, [name for _, name in positions], [args[at] for at, _ in positions])
+            run = by_types[kinds] = on_device or operation
+        return run(*args)
 
     return trusted
 
@@ -212,7 +217,15 @@ def _make_check(
             require_indices(title, name, x, limit)
         return limits
 
-    return check, shaping
+    ranged = [(at, scalar.limit) for at, scalar in scalar_positions if scalar.limit is not None]
+    array_positions = [at for at, _ in positions]
+    check_on_gpu = cached_checks.cached(check, cached_checks.Positions(array_positions, shaping_positions, ranged, disjoint))
+    first = array_positions[0]
+
+    def check_anywhere(args: tuple[Any, ...]) -> Any:
+        return check(args) if namespace(args[first]) is np else check_on_gpu(args)
+
+    return check_anywhere, shaping
 
 
 def _disjoint_pairs(names: list[str], rules: list[Rule]) -> list[tuple[int, int]]:

@@ -43,17 +43,24 @@ def _resident(xp: Any, device: int) -> int:
 
 def launch(like: Array, file: str, name: str, threads: int, *arguments: Any, block: int = THREADS) -> None:
     """Launch a kernel with arrays of the library of `like`. threads: the number of work items; fewer threads loop over them."""
-    if threads > 0:
-        xp = namespace(like)
-        device = xp.cuda.Device().id
-        for x in arguments:  # cupy does this for its own kernels, but not for raw ones
-            if isinstance(x, xp.ndarray) and (peer := x.data.device_id) != device and not enable_peer_access(xp, peer):
-                raise ValueError(
-                    f"expected arrays on the current GPU {device} or a peer of it, got one on GPU {peer}; "
-                    f"call cupy.cuda.Device({peer}).use() in this thread first"
-                )
-        blocks = min(-(-threads // block), _resident(xp, device) * THREADS // block)
-        compiled.kernel(xp, device, file, name)((blocks,), (block,), arguments)
+    if threads <= 0:
+        return
+    xp = namespace(like)
+    device = xp.cuda.get_device_id()
+    array_type = xp.ndarray
+    for x in arguments:  # cupy does this for its own kernels, but not for raw ones
+        if isinstance(x, array_type) and x.data.device_id != device:
+            _require_peer(xp, device, x.data.device_id)
+    blocks = min(-(-threads // block), _resident(xp, device) * THREADS // block)
+    compiled.kernel(xp, device, file, name)((blocks,), (block,), arguments)
+
+
+def _require_peer(xp: Any, device: int, peer: int) -> None:
+    if not enable_peer_access(xp, peer):
+        raise ValueError(
+            f"expected arrays on the current GPU {device} or a peer of it, got one on GPU {peer}; "
+            f"call cupy.cuda.Device({peer}).use() in this thread first"
+        )
 
 
 def require_reachable(xp: Any, x: Any, device: int) -> None:
