@@ -15,7 +15,7 @@ from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.text import counted
 from hpcai.core.xp import FOLD_CODES, Array, bfloat16, namespace
-from hpcai.ops import native
+from hpcai.ops import foreign, native
 
 NATIVE_KINDS = ("agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 """The kinds of calls that the kernels also know, under the same numbers."""
@@ -198,8 +198,7 @@ def memory_problem(kind: str, x: Array) -> Exception | None:
     """Return the error for an array that cannot be sent as plain bytes, else None."""
     library = namespace(x)
     if not isinstance(x, library.ndarray):
-        advice = "; pass y = np.array(x), which then holds the result" if hasattr(x, "__array__") else ""
-        return TypeError(f"{kind} expected a numpy array, got {type(x).__module__}.{type(x).__qualname__}{advice}")
+        return _no_array(kind, x)
     if type(x) not in (library.ndarray, np.memmap):  # a mask or other rules for its elements would be lost
         return TypeError(f"{kind} expected a plain numpy array, got {type(x).__qualname__}; pass x.view(np.ndarray)")
     if x.dtype.hasobject:
@@ -210,6 +209,17 @@ def memory_problem(kind: str, x: Array) -> Exception | None:
             f"{kind} works in place: expected a contiguous array, got shape {x.shape} with strides {x.strides}; {advice}"
         )
     return None
+
+
+def _no_array(kind: str, x: Any) -> TypeError:
+    """Return the error for a value that is no array of numpy or cupy, and cannot be viewed as one."""
+    name = f"{type(x).__module__}.{type(x).__qualname__}"
+    obstacle = foreign.obstacle(x) if foreign.is_foreign(x) else ""
+    if foreign.is_on_gpu(x):
+        return TypeError(f"{kind} expected a GPU array that cupy can write to, got {name}: {obstacle}")
+    reason = f", which numpy cannot write to ({obstacle})" if obstacle else ""
+    advice = "; pass y = np.array(x), which then holds the result" if hasattr(x, "__array__") else ""
+    return TypeError(f"{kind} expected a numpy array, got {name}{reason}{advice}")
 
 
 def reducible_copy(flat: Array, op: str) -> Array:

@@ -13,13 +13,14 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
 from hpcai.comm import checks, cost_model, descriptors, message, mismatch, objects, pickles, pipelined, votes
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.background import Deferred, Request, of_this_thread
+from hpcai.comm.borrowed import BorrowedRequest
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.gpu import device
 from hpcai.comm.guard import CallGuard, exclusive, nested_error
@@ -35,6 +36,7 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core.xp import FOLD_CODES, Array, namespace
 from hpcai.errors import HpcaiError, LaunchError, RankFailed, RankMismatch, StallError, UsageError
+from hpcai.ops import foreign
 
 T = TypeVar("T")
 
@@ -418,6 +420,8 @@ class Communicator:
         Returns: a request, whose `wait()` returns `x`.
         Raises: by `wait`, as `allreduce`.
         """
+        if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
+            return cast(Request, BorrowedRequest(self.iallreduce(borrowed.view, op, algorithm=algorithm), borrowed))
         carrier = of_this_thread() if self.transport.serves_threads() else Deferred()
         return Request(carrier, partial(self.allreduce, algorithm=algorithm), x, op)
 
@@ -430,6 +434,9 @@ class Communicator:
         Raises: as `allreduce`.
         Cost:   half of `allreduce`.
         """
+        if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
+            with borrowed.using() as view:
+                return self.reduce_scatter(view, op, algorithm=algorithm)
         self._collective("reduce_scatter", x, op, 0, algorithm)
         own = _own_chunk(x.size, self.size, self.rank)
         if x.ndim == 1:
@@ -563,8 +570,13 @@ class Communicator:
         """Start to receive like `irecv`, into any dtype and shape with as many bytes as were sent; `source` may be this rank."""
         return self._start_message(message.receive, x, source, lane)
 
-    def _start_message(self, start: Callable[..., message.Message], x: Array, peer: int, lane: int) -> message.Message:
+    def _start_message(self, start: Callable[..., message.Message], x: Array, peer: int, lane: int) -> Pending:
         """Start a message, and keep it until it has ended, since nothing else may keep its array alive."""
+        if type(x) is not np.ndarray and (borrowed := foreign.borrow(x, writable=start in (message.irecv, message.receive))):
+            request = BorrowedRequest(self._start_message(start, borrowed.view, peer, lane), borrowed)
+            if start is message.send:  # it has queued a copy
+                borrowed.give_back()
+            return request
         self.guard.admit(start.__name__)
         message.drop_ended(self._messages)
         started = start(self, x, peer, lane)
@@ -755,6 +767,10 @@ class Communicator:
 
     def _checked_collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
         """Check the arguments, compare the call with the other ranks' calls, and run it."""
+        if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
+            with borrowed.using() as view:
+                self._collective(kind, view, op, root, algorithm)
+            return
         if type(op) is not str and (name := handles.operation(op, x)):
             self._collective(kind, x, name, root, algorithm)
             return

@@ -28,6 +28,7 @@ from hpcai.data.table.indices import is_identifier, why_index
 from hpcai.data.table.names import list_columns
 from hpcai.data.validation import Validation, split_off_validation, validation_split
 from hpcai.errors import DataError
+from hpcai.ops import foreign
 
 NamedArrays = dict[str, Array]
 
@@ -495,7 +496,7 @@ def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = No
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
         raise DataError(f"{name}: {key} has masked values; fill them or leave their rows out")
     try:
-        array = np.asarray(value)
+        array = foreign.as_numpy(value)
         return array if array.dtype.kind != "O" else _from_objects(array)
     except (TypeError, ValueError, RuntimeError) as error:
         raise DataError(f"{name}: {key} is {type(value).__name__}, not an array, nor rows of one length: {error}") from None
@@ -564,11 +565,11 @@ def _probe(value: Any) -> tuple[int, Array]:
     rows = 0 if value is None else len(value)
     if not rows:
         return 0, np.zeros(0)
-    if not isinstance(value, (tuple, list)) and not hasattr(value, "__array__"):
+    if not isinstance(value, (tuple, list)) and not hasattr(value, "__array__") and not foreign.is_on_gpu(value):
         raise TypeError(type(value).__name__)
     value = getattr(value, "iloc", value)  # pandas selects by position only with iloc
     picked = [
-        np.asarray(value[row_number : row_number + 1]).reshape(-1) for row_number in range(0, rows, max(1, rows // _PROBED))
+        foreign.as_numpy(value[row_number : row_number + 1]).reshape(-1) for row_number in range(0, rows, max(1, rows // _PROBED))
     ]
     values = np.concatenate([row[:: max(1, len(row) // _PROBED)] for row in picked])
     return rows, values.astype(str) if values.dtype.kind in "OS" else values

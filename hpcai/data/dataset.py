@@ -11,6 +11,7 @@ from hpcai import ops
 from hpcai.core.text import counted, name_list
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import DataError
+from hpcai.ops import foreign
 from hpcai.ops.signature import converting, takes
 
 _COUNT_STEP = 1 << 20
@@ -297,7 +298,7 @@ def take_samples(samples: tuple[Samples, ...], index: Array, dtype: Any, train: 
     """
     source = samples[0 if train else 1]
     requested = index if len(index) else np.zeros(1, np.int64)  # a shard may be empty, which few objects expect
-    x, target = (np.asarray(array) for array in source.take(requested))
+    x, target = (foreign.as_numpy(array) for array in source.take(requested))
     if len(x) != len(requested) or len(target) != len(requested) or x.ndim < 2:
         raise DataError(
             f"take gave x of shape {x.shape} and targets of shape {target.shape} for {counted(len(requested), 'sample')}; "

@@ -12,6 +12,7 @@ from hpcai.core.xp import Array
 from hpcai.data.arrays import SCALED
 from hpcai.data.dataset import Dataset, take
 from hpcai.data.preprocessing import parse_integer
+from hpcai.ops import foreign
 
 Contents = dict[str, Any]
 """Counts and digests by name, as JSON."""
@@ -117,7 +118,7 @@ def changed(then: Contents, now: Contents) -> str:
 
 def row_hashes(value: Any) -> Array:
     """Return a hash of each row of an array, a list or a DataFrame, as u64."""
-    array = np.asarray(value)
+    array = foreign.as_numpy(value)
     is_numeric = array.dtype.kind in "buif"
     rows = array.reshape(len(array), int(np.prod(array.shape[1:])))
     contents = (row.tobytes() if is_numeric else ascii(row.tolist()).encode() for row in rows)

@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
-from hpcai.core.xp import Array, to_host, to_library
+from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.inference.metrics import MetricAccumulator, RegressionMoments
 from hpcai.nn import models
 from hpcai.nn.layers import Params
@@ -55,7 +55,7 @@ class Predictor(NamedTuple):
     def local(cls, model: Model, flat: Array) -> Predictor:
         """Return the predictor of a whole model with these flat parameters. It computes in this process, without MPI."""
         comm, stages = threads.alone(), Stages(model, (slice(0, len(model.layers)),), ((),), ((),))
-        return cls(Pipeline(stages, comm, flat.dtype), models.per_layer(model, flat), comm)
+        return cls(Pipeline(stages, comm, flat.dtype, namespace(flat)), models.per_layer(model, flat), comm)
 
     def forward(
         self,
@@ -78,7 +78,8 @@ class Predictor(NamedTuple):
         """
         outputs = list[Array]()
         for begin in range(0, len(x), BATCH_SIZE):
-            self.forward([(x[begin : begin + BATCH_SIZE], None)], lambda y, _: outputs.append(y))
+            batch = to_library(x[begin : begin + BATCH_SIZE], self.pipeline.xp)
+            self.forward([(batch, None)], lambda y, _: outputs.append(to_host(y)))
             if outputs:
                 yield np.array(gather_columns(self.tp, outputs.pop()))
 

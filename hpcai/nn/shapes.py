@@ -5,11 +5,13 @@ So layers need no rule for their output's shape, and a user's own layers work to
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, to_host
 from hpcai.errors import UsageError
 from hpcai.nn.layers import Cache, Layer
 from hpcai.ops.signature import described
@@ -40,10 +42,26 @@ def _output(layer: Layer, cache: Cache, x: Array) -> Array:
     problem = f"layer {layer.name!r} does not take samples of shape {x.shape[1:]}"
     try:
         with np.errstate(all="ignore"):
-            y = layer.forward({key: np.zeros(p.shape, np.float32) for key, p in layer.parameters.items()}, cache, x)
+            y = forward_with_zeros(layer, cache, x)
     except (TypeError, ValueError, LookupError, MemoryError) as error:
         advice = "; put nn.flatten() or nn.global_avg_pool() before it" if layer.kind == "linear" and x.ndim > 2 else ""
         raise UsageError(f"{problem}: {' '.join(str(error).split())}{advice}") from error
     if not y.size:
         raise UsageError(f"{problem}: its output would be empty, {y.shape[1:]}; pool less, or use larger images")
     return np.zeros(y.shape, y.dtype)
+
+
+def forward_with_zeros(layer: Layer, cache: Cache, x: Array) -> Array:
+    """Run the layer with zeros as parameters. A user's layer that refuses numpy's arrays may be written for cupy's."""
+
+    def run(xp: Any) -> Array:
+        zeros = {key: xp.zeros(parameter.shape, np.float32) for key, parameter in layer.parameters.items()}
+        return layer.forward(zeros, cache, xp.asarray(x))
+
+    try:
+        return run(np)
+    except (TypeError, AttributeError):
+        cupy = sys.modules.get("cupy")
+        if layer.kind or cupy is None or not cupy.cuda.is_available():
+            raise
+    return to_host(run(cupy))

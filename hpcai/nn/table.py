@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from hpcai.core import choices
-from hpcai.core.choices import Allowed, Choice
+from hpcai.core.choices import Allowed, Choice, because
 from hpcai.errors import UsageError
 from hpcai.nn import gpt, llama, models, residual_net, sparse
 from hpcai.nn.losses import Loss
@@ -73,6 +73,8 @@ def _fm(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, facto
     return sparse.fm(inputs[0], outputs, loss, factors)
 
 
+_ON_CPU = {"device": because("cpu", "sparse layers have no GPU kernels")}
+
 MODELS = {
     "softmax": Choice("logistic or linear regression", _softmax),
     "mlp": Choice("a sequence of hidden layers", _mlp, {"hidden": (512, 256), "activation": "relu"}, sizes=("hidden",)),
@@ -104,8 +106,14 @@ MODELS = {
         {name: default for name, default in llama.LlamaShape._field_defaults.items() if name != "tokens"},
         source="Touvron et al., arXiv:2302.13971",
     ),
-    "logistic": Choice("logistic regression on sparse samples of two classes", _logistic),
-    "fm": Choice("a factorisation machine on sparse samples of two classes", _fm, {"factors": 8}, source="Rendle, ICDM 2010"),
+    "logistic": Choice("logistic regression on sparse samples of two classes", _logistic, requires=_ON_CPU),
+    "fm": Choice(
+        "a factorisation machine on sparse samples of two classes",
+        _fm,
+        {"factors": 8},
+        requires=_ON_CPU,
+        source="Rendle, ICDM 2010",
+    ),
 }
 """The models by name."""
 

@@ -24,7 +24,7 @@ from hpcai.ops import blocks
 from hpcai.ops.signature import takes
 from hpcai.reduce import by_node
 from hpcai.reduce.block_rows import BlockRows, fields_of
-from hpcai.reduce.reducer import Reduced, Reducer, State, chunks_of, in_default_float_mode, with_chunks
+from hpcai.reduce.reducer import Reduced, Reducer, State, chunks_of, in_default_float_mode, taking_foreign_arrays, with_chunks
 
 PART = 1 << 18
 """Elements that `by_gather` encodes and sends at a time: 1 MiB of f32, which stays in the cache."""
@@ -352,7 +352,7 @@ def error_feedback(reducer: Reducer) -> Reducer:
         mean, _, inner = reduce_with_residual(reducer, x, residual, comm, inner)
         return Reduced(mean, residual, ErrorFeedbackState(residual, inner))
 
-    return with_chunks(Reducer(f"{reducer.name}, error feedback", init, reduce), chunks_of(reducer))
+    return with_chunks(taking_foreign_arrays(Reducer(f"{reducer.name}, error feedback", init, reduce)), chunks_of(reducer))
 
 
 def zero_residual(x: Array) -> Array:

@@ -9,15 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import numpy as np
-
 from hpcai.comm.protocols import Collectives
 from hpcai.core.text import counted
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, namespace
 from hpcai.ops import signature
 from hpcai.ops.signature import takes
 from hpcai.reduce.combine import exact
-from hpcai.reduce.reducer import Reduced, Reducer, State
+from hpcai.reduce.reducer import Reduced, Reducer, State, taking_foreign_arrays
 
 
 def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
@@ -39,7 +37,7 @@ def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
         reduced = reducer.reduce(x, comm, inner)
         return reduced._replace(state=(count + 1, reduced.state))
 
-    return Reducer(reducer.name, init, reduce)
+    return taking_foreign_arrays(Reducer(reducer.name, init, reduce))
 
 
 class Parts(NamedTuple):
@@ -72,8 +70,8 @@ def by_parts(parts: Sequence[tuple[slice, Reducer]]) -> Reducer:
             x[where] = reduced.mean
             states.append(reduced.state)
             if reduced.residual is not None:
-                residual = np.zeros_like(x) if residual is None else residual
+                residual = namespace(x).zeros_like(x) if residual is None else residual
                 residual[where] = reduced.residual
         return Reduced(x, residual, Parts(state.starts, tuple(states)))
 
-    return Reducer(" and ".join(names), init, reduce)
+    return taking_foreign_arrays(Reducer(" and ".join(names), init, reduce))

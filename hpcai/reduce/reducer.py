@@ -6,10 +6,12 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array
-from hpcai.ops import native
+from hpcai.ops import foreign, native
 
 State = Any
 
@@ -61,10 +63,44 @@ def chunks_of(reducer: Reducer) -> Chunks | None:
     return getattr(reducer.reduce, "chunks", None)
 
 
+def taking_foreign_arrays(reducer: Reducer) -> Reducer:
+    """Return a reducer whose `init` and `reduce` also take an array of another library (see ops/foreign.py), and leave the mean
+    in it. Residual and state are arrays of numpy or cupy.
+    """
+
+    def init(x: Array) -> State:
+        if type(x) is np.ndarray or not foreign.is_foreign(x):
+            return reducer.init(x)
+        with _borrow(x).using() as view:
+            return reducer.init(view)
+
+    @wraps(reducer.reduce)
+    def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
+        if type(x) is np.ndarray or not foreign.is_foreign(x):
+            return reducer.reduce(x, comm, state)
+        with _borrow(x).using() as view:
+            reduced = reducer.reduce(view, comm, state)
+            if reduced.mean is not view:
+                view[...] = reduced.mean
+        return reduced._replace(mean=x)
+
+    def _borrow(x: Array) -> foreign.Borrowed:
+        try:
+            return foreign.Borrowed(x)
+        except TypeError as error:
+            raise TypeError(f"{reducer.name} expected an array that it can write to, got {type(x).__name__}: {error}") from None
+
+    return reducer._replace(init=init, reduce=reduce)
+
+
 def in_default_float_mode(reducer: Reducer) -> Reducer:
-    """Return a reducer that ignores the rank's floating-point mode, so that all ranks decode the same mean."""
+    """Return a reducer that ignores the rank's floating-point mode, so that all ranks decode the same mean.
+
+    It takes foreign arrays too, as all of hpcai's reducers do.
+    """
 
     def wrapped(function: Callable[..., Reduced]) -> Callable[..., Reduced]:
         return wraps(function)(partial(native.in_default_float_mode, function))
 
-    return reducer._replace(reduce=wrapped(reducer.reduce), keep=wrapped(reducer.keep) if reducer.keep else None)
+    keep = wrapped(reducer.keep) if reducer.keep else None
+    return taking_foreign_arrays(reducer._replace(reduce=wrapped(reducer.reduce), keep=keep))

@@ -119,7 +119,7 @@ _DIVERGING = {
     "zero": 0,
     "compress": other_than("auto", "reproducible"),
     "dtype": because(("f32", "f64", "bf16"), "replicas cannot share one loss scale"),
-    "device": "cpu",
+    "device": because("cpu", "replicas are averaged in host memory"),
     "overlap": other_than("always"),
     "find_lr": OFF,
 }
@@ -133,7 +133,13 @@ _POINT_TO_POINT = {
     "compress_layers": OFF,
 }
 _NOT_ELASTIC = {"elastic": because("never", "after a failure, continue with --resume auto")}
-_ON_HOST = {"dtype": ("f32", "f64"), "device": "cpu", "zero": 0, "find_lr": OFF, **WHOLE_MODEL}
+_ON_HOST = {
+    "dtype": ("f32", "f64"),
+    "device": because("cpu", "ranks share the parameters in host memory"),
+    "zero": 0,
+    "find_lr": OFF,
+    **WHOLE_MODEL,
+}
 
 STRATEGIES = {
     "sync": Choice("all ranks sum their gradients in each step", lambda inputs, argument: inputs.inner),

@@ -21,7 +21,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import handles
 from hpcai.core import arena, files
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, to_library
 from hpcai.data.arrays import apply_scales, as_samples, is_frame, require_scale
 from hpcai.data.dataset import Dataset, OrderedSamples, unseen_warnings
 from hpcai.data.preprocessing import decoded
@@ -33,7 +33,7 @@ from hpcai.nn import quantised, untrained
 from hpcai.nn.external import is_external
 from hpcai.nn.models import Model
 from hpcai.train import loop
-from hpcai.train.builders import parts, user_objects
+from hpcai.train.builders import device, parts, user_objects
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name, parser
 from hpcai.train.options.options import Options
@@ -167,6 +167,8 @@ class Trained:
         if not len(rows):
             yield np.zeros((0, self.data.outputs))
             return
+        if own_name.is_own(self.options.model or ""):  # its layers may be written for cupy
+            flat = to_library(flat, device.library_of(self.options))
         _, state = untrained.separate(self.parameters)
         with untrained.substituted(untrained.access_of(self.model), state):  # a module may have been built anew, or used since
             yield from Predictor.local(self.model, flat).scores(rows)

@@ -64,7 +64,7 @@ def _prepare(options: Options, comm: Communicator, sinks: Sequence[Sink], in_scr
     )
     if options.elastic == "shrink":
         membership.prepare()
-    device.library(options, comm)  # raises, before any file is written
+    options = device.resolve(options, comm)  # raises, before any file is written
     guard.require_equal_arithmetic(options, comm)
     options, dataset = data.load_checked(options, comm, membership.target_size)
     if options.private:

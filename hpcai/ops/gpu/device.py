@@ -69,19 +69,27 @@ def address(x: Array) -> int:
     return x.__array_interface__["data"][0] if namespace(x) is np else x.data.ptr  # type: ignore[attr-defined]
 
 
+def import_cupy() -> Any:
+    """Return cupy. Raises: UsageError if it cannot be imported."""
+    try:
+        from hpcai.ops.gpu.dispatch import library
+    except ImportError as error:
+        raise UsageError(
+            f"cupy cannot be imported ({one_line(error)}); pip install 'cupy-cuda13x[ctk]', or cupy-cuda12x for older drivers"
+        ) from None
+    return library
+
+
 def gpu(local_rank: int) -> Any:
     """Make this rank's GPU the current device, and return cupy.
 
     Ranks take the visible devices in turn, by their number on the node. Nothing may have been allocated on a device before.
     CUDA_VISIBLE_DEVICES is not changed. Raises: UsageError, with the reason, if no GPU works.
     """
-    try:
-        from hpcai.ops.gpu.dispatch import library as cupy
-    except ImportError as error:
-        raise UsageError(
-            f"cupy cannot be imported ({one_line(error)}); pip install 'cupy-cuda13x[ctk]', or cupy-cuda12x for older drivers"
-        ) from None
+    cupy = import_cupy()
     runtime = cupy.cuda.runtime
+    if runtime.is_hip:
+        raise UsageError("expected cupy for NVIDIA's CUDA, got cupy for AMD's ROCm, on which hpcai's kernels do not run")
     driver, built = (version() // 1000 for version in (runtime.driverGetVersion, runtime.runtimeGetVersion))
     if not driver:
         raise UsageError("there is no NVIDIA driver on this node")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import sys
 from typing import Any
 
 import numpy as np
@@ -12,6 +14,7 @@ from hpcai.core.xp import to_library
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.ops.gpu import device
+from hpcai.train.options import compatibility
 from hpcai.train.options.options import Options
 
 FREE_TO_DATA_RATIO = 4
@@ -29,7 +32,7 @@ def library(options: Options, comm: Communicator) -> Any:
     and CPUs round differently, so the replicas would drift apart.
     Raises: UsageError, on all ranks alike, if --device cuda is not possible on some rank.
     """
-    if options.device == "cpu":
+    if options.device == "cpu" or compatibility.needing_cpu(options):
         return np
     xp, problem = np, ""
     try:
@@ -46,6 +49,21 @@ def library(options: Options, comm: Communicator) -> Any:
     rank, reason = failure
     where = "" if votes.all_true(comm, problem) else f" on rank {rank}"
     raise UsageError(f"--device cuda{where}: {reason}; to train on the CPU, take the device cpu")
+
+
+def resolve(options: Options, comm: Communicator) -> Options:
+    """Return the options with "cpu" for --device auto if the run cannot use GPUs. Collective. Raises: as `library`.
+
+    "auto" stays if GPUs can be used: then a user's own model still decides (see setup/data.py).
+    """
+    if options.device == "auto" and (needing := compatibility.needing_cpu(options)) and comm.rank == 0:
+        print(f"hpcai: --device auto takes the CPU, which {needing} needs", file=sys.stderr)
+    return dataclasses.replace(options, device="cpu") if library(options, comm) is np else options
+
+
+def library_of(options: Options) -> Any:
+    """Return cupy for --device cuda, else numpy. Not collective: `library` has chosen this rank's GPU."""
+    return device.import_cupy() if options.device == "cuda" else np
 
 
 def to_device(dataset: Dataset, xp: Any) -> Dataset:

@@ -42,7 +42,7 @@ from hpcai.strategies.wrappers.mixed import mixed
 from hpcai.strategies.wrappers.orthogonalised import orthogonalised
 from hpcai.strategies.wrappers.pruned import PruningPlan
 from hpcai.strategies.wrappers.tied import tied
-from hpcai.train.builders import class_weights, user_objects
+from hpcai.train.builders import class_weights, device, user_objects
 from hpcai.train.options import compatibility, own_name, rank_limits
 from hpcai.train.options.options import Options
 
@@ -149,7 +149,7 @@ def _build_model(options: Options, dataset: Dataset, split: Split) -> Model:
 def build_optimizer(options: Options, model: Model) -> Optimizer:
     """Return the optimizer that the options name."""
     if own_name.is_own(options.optimizer):
-        optimizer = user_objects.optimizer(options.optimizer, model)
+        optimizer = user_objects.optimizer(options.optimizer, model, device.library_of(options))
     else:
         row = OPTIMIZERS[options.optimizer]
         settings = {name: value for name, value in choices.values(row, options).items() if name != "lr"}

@@ -24,7 +24,7 @@ import numpy as np
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data.arrays import from_arrays, from_samples, is_table
 from hpcai.data.dataset import Dataset, take
 from hpcai.data.options import DataOptions
@@ -32,6 +32,7 @@ from hpcai.data.validation import Validation, split
 from hpcai.errors import UsageError
 from hpcai.nn.external import TOLERANCE, called_with, difference, is_external, is_module, of_object
 from hpcai.nn.models import Model, caches, forward, per_layer
+from hpcai.ops.signature import is_array
 from hpcai.optim.optimizers import Optimizer
 from hpcai.train.options.own_name import NAME, UserObject, short_name
 
@@ -73,17 +74,18 @@ def require_supported(model: Model, recompute: bool, dtype: str, device: str) ->
         return model
     if recompute:
         raise UsageError(f"--recompute is for layers of hpcai; model {model.name} keeps its own activations; leave it out")
-    if device != "cpu":
-        raise UsageError(f"--device {device} is for layers of hpcai; model {model.name} has its own device; leave --device out")
+    if device == "cuda":
+        raise UsageError(f"--device cuda is for layers of hpcai; model {model.name} has its own device; leave --device out")
     if dtype in ("bf16", "f16"):
         raise UsageError(f"--dtype {dtype} is for layers of hpcai; model {model.name} does its own arithmetic; take f32 or f64")
     return model
 
 
-def check_forward(name: str, model: Model, dataset: Dataset, divided: bool = False) -> None:
+def check_forward(name: str, model: Model, dataset: Dataset, divided: bool = False, xp: Any = np) -> None:
     """Raise UsageError if the layers or the loss do not accept training samples. Runs before any file is written.
 
     divided: whether ranks or micro-batches divide a batch; then the loss must be a sum over samples.
+    xp: the library of the run's arrays.
 
     All parameters are zeros, and only one layer's parameters are in memory at a time. A model that computes its own gradients is
     not called.
@@ -93,19 +95,23 @@ def check_forward(name: str, model: Model, dataset: Dataset, divided: bool = Fal
     width = dataset.x_train.shape[-1]
     samples = np.arange(min(2, dataset.train_samples))
     x, target = take(dataset, samples, np.empty((0 if dataset.context else len(samples), width), np.float32))
+    x, target = to_library(x, xp), to_library(target, xp)
+    where = "" if xp is np else " on a GPU"
     for layer, cache in zip(model.layers, caches(model), strict=True):
         cache["moment"] = None
-        zeros = {key: np.zeros(parameter.shape, np.float32) for key, parameter in layer.parameters.items()}
-        inputs = f"{x.dtype} of shape {x.shape[1:]} a sample"
+        zeros = {key: xp.zeros(parameter.shape, np.float32) for key, parameter in layer.parameters.items()}
+        inputs = f"{x.dtype} of shape {x.shape[1:]} a sample{where}"
         x = _call_or_refuse(f"--model {name}: layer {layer.name!r} does not take {inputs}", layer.forward, zeros, cache, x)
+        if namespace(x) is not xp:
+            raise UsageError(f"--model {name}: expected an array of {xp.__name__} from layer {layer.name!r}, got {_kind_of(x)}")
     problem = f"--model {name}: its loss does not take outputs of shape {x.shape[1:]} and targets of {target.dtype} a sample"
-    _call_or_refuse(problem, model.loss.evaluate, np.empty_like(x), x, target, 1.0)
+    _call_or_refuse(problem + where, model.loss.evaluate, xp.empty_like(x), x, target, 1.0)
     rows = len(x) // len(samples)  # text has a row for each token
 
     def summed(part: slice) -> list[Array]:
         y = x[part.start * rows : part.stop * rows]
-        dy = np.empty_like(y)
-        return [np.asarray(model.loss.evaluate(dy, y, target[part], 1.0)[0], np.float64), dy.sum(0)]
+        dy = xp.empty_like(y)
+        return [np.asarray(float(model.loss.evaluate(dy, y, target[part], 1.0)[0])), to_host(dy).sum(0)]
 
     if divided and (sums := difference(summed, len(samples))) is not None:
         raise UsageError(
@@ -113,6 +119,10 @@ def check_forward(name: str, model: Model, dataset: Dataset, divided: bool = Fal
             f"{counted(len(samples), 'sample')} and {sums[1]:.6g} as the sum of theirs; return the sum, which hpcai "
             "divides by the number of samples in the batch"
         )
+
+
+def _kind_of(value: Any) -> str:
+    return f"{type(value).__module__}.{type(value).__qualname__}"
 
 
 def _call_or_refuse(problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
@@ -237,16 +247,17 @@ def _describe_slot(slot: tuple[str, tuple[int, ...]] | None) -> str:
     return "nothing" if slot is None else f"{slot[0]} of shape {slot[1]}"
 
 
-def optimizer(name: str, model: Model) -> Optimizer:
-    """Return the optimizer of that name. Raises: UsageError."""
+def optimizer(name: str, model: Model, xp: Any = np) -> Optimizer:
+    """Return the optimizer of that name. xp: the library of the run's arrays. Raises: UsageError."""
     built = _build(f"--optimizer {name}", name, model)
     if not isinstance(built, Optimizer):
         raise UsageError(f"--optimizer {name} gave {type(built).__name__}; expected an hpcai.optim.Optimizer")
-    _require_state(name, built.init(np.zeros(PROBE_SIZE, np.float32)))
+    problem = f"--optimizer {name} does not take parameters of {xp.__name__}"
+    _require_state(name, _call_or_refuse(problem, built.init, xp.zeros(PROBE_SIZE, np.float32)), xp)
     return built
 
 
-def _require_state(name: str, state: Any) -> None:
+def _require_state(name: str, state: Any, xp: Any) -> None:
     """Raise UsageError if checkpoints could not hold this state, which an optimizer made for PROBE_SIZE parameters."""
     if not isinstance(state, dict):
         raise UsageError(f"the state of --optimizer {name} is {type(state).__name__}; expected a dict of arrays by name")
@@ -255,8 +266,10 @@ def _require_state(name: str, state: Any) -> None:
             raise UsageError(
                 f"--optimizer {name} has state of the name {key!r}; expected lower-case letters, digits and _, as in moment1"
             )
-        if not isinstance(value, np.ndarray) or value.shape != (PROBE_SIZE,) or value.dtype.kind != "f":
-            actual = f"{value.dtype} of shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
+        if is_array(value) and namespace(value) is not xp:
+            raise UsageError(f"--optimizer {name}: expected {key} as an array of {xp.__name__}, got {_kind_of(value)}")
+        if not isinstance(value, xp.ndarray) or value.shape != (PROBE_SIZE,) or value.dtype.kind != "f":
+            actual = f"{value.dtype} of shape {value.shape}" if isinstance(value, xp.ndarray) else type(value).__name__
             raise UsageError(
                 f"--optimizer {name} keeps {key} as {actual} for {PROBE_SIZE} parameters; "
                 "expected an array of floats as long as the parameters, since ranks divide both"

@@ -149,7 +149,8 @@ RULES: list[tuple[Requirements, Requirements]] = [
     ({"guard": ON, "guard_action": "drop", "elastic": "never"}, {"robust": because(OFF, "a rank without samples would vote")}),
     ({"robust": ON}, {"strategy": "sync", "compress": because("none", "a rule needs each rank's gradient"), **WHOLE_MODEL}),
     ({"robust": ON}, {"zero": because((0, 1), "a rule needs each rank's whole gradient"), "dtype": ("f32", "f64")}),
-    ({"robust": ON}, {"balance": because("equal", "a rule gives all ranks the same weight"), "device": "cpu"}),
+    ({"robust": ON}, {"balance": because("equal", "a rule gives all ranks the same weight")}),
+    ({"robust": ON}, {"device": because("cpu", "the rules have no GPU kernels")}),
     # strategies
     # Tensor- and pipeline-parallel ranks communicate during steps, which is when --delay sends.
     ({"strategy": _ROUNDS, "delay": ON}, WHOLE_MODEL),
@@ -188,8 +189,29 @@ def check(options: Options) -> None:
     automatic = FINE_TUNING if fine_tunes(options) else SMALL_TABLE
     if unknown := [name for name in options.auto_options or () if name not in automatic]:
         raise UsageError(f"--auto-options: expected some of {', '.join(automatic)}, got {unknown[0]}")
-    _enforce([*_rules_of_rows(options), *RULES], vars(options))
+    _enforce([*_rules_of_rows(options), *RULES], _settings(options))
     _check_numbers(options)
+
+
+def needing_cpu(options: Options) -> str:
+    """Return the first of the given options that work on a CPU only, as on a command line; empty if a GPU would do."""
+    settings = vars(options)
+    for conditions, requires in [*_rules_of_rows(options), *RULES]:
+        if needs_cpu(requires) and conditions.keys() <= settings.keys() and not unmet(conditions, settings):
+            return " with ".join(spelled(option, settings[option]) for option in conditions)
+    return ""
+
+
+def needs_cpu(requires: Requirements) -> bool:
+    """Return whether these requirements rule out a GPU."""
+    return bool(unmet(requires, {"device": "cuda"}))
+
+
+def _settings(options: Options) -> dict[str, Any]:
+    """Return the options by name, with the CPU for --device auto if an option needs it."""
+    if options.device == "auto" and needing_cpu(options):
+        return vars(options) | {"device": "cpu"}
+    return vars(options)
 
 
 def fine_tunes(options: Options) -> bool:
@@ -212,7 +234,7 @@ def check_mesh(options: Options, dp: int, tp: int, pp: int) -> None:
     """Raise UsageError for options that do not work on this mesh. If sizes do not divide, the message suggests sizes that do."""
     axes = Sizes(dp, tp, pp)
     mesh_rules = [rule for rule in RULES if any(axis in part for part in rule for axis in Sizes._fields)]
-    _enforce([*_rules_of_rows(options), *mesh_rules], vars(options) | axes._asdict())
+    _enforce([*_rules_of_rows(options), *mesh_rules], _settings(options) | axes._asdict())
     _check_numbers_on_mesh(options, axes)
 
 

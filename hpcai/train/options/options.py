@@ -416,7 +416,7 @@ class Options:
     device: Literal["cpu", "cuda", "auto"] = _parallelism(
         "cpu",
         "where to train; cuda uses GPUs through cupy, and a node's ranks take its visible GPUs in turn; auto takes cuda if "
-        "every rank has a GPU",
+        "every rank has a GPU and no other option needs the CPU",
     )
     overlap: Literal["auto", "always", "never"] = _parallelism(
         "auto", "reduce gradients on a thread while backward computes the next ones (auto: between nodes, if that can save time)"

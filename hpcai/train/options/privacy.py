@@ -48,6 +48,7 @@ REASONS = {
     "find_lr": "the search prints training losses; search on public data",
     "strategy": "the noise is complete only in the sum over all ranks",
     "loss_reduction": "the noisy sum is always divided by --batch",
+    "device": "each sample's gradient is clipped on the CPU",
     "recompute": "clipping needs the activations of all layers at once; give more --micro-batches",
 }
 """Why some of the other options are refused."""

@@ -25,6 +25,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.nn import models
 from hpcai.nn.models import Model
+from hpcai.nn.shapes import forward_with_zeros
 from hpcai.ops.gpu import device
 from hpcai.parallel.mesh import sizes
 from hpcai.strategies import named as strategies
@@ -57,7 +58,7 @@ def run(options: Options, comm: Communicator) -> None:
 
 
 def _rehearse(options: Options, comm: Communicator) -> None:
-    placement.library(options, comm)
+    options = placement.resolve(options, comm)
     options, dataset = data.load_checked(options, comm, comm.size)
     dataset = class_weights.resolve(options, dataset, comm)
     comm.on_root(lambda: resume.require_checkpoint(options))
@@ -233,7 +234,7 @@ def layer_summaries(model: Model, dataset: Dataset) -> list[LayerSummary]:
     x = np.zeros((1, *dataset.shape), np.int64 if dataset.context else np.float32)
     for layer, cache in zip(model.layers, models.caches(model), strict=True):
         cache["moment"] = None
-        x = layer.forward({name: np.zeros(parameter.shape, np.float32) for name, parameter in layer.parameters.items()}, cache, x)
+        x = forward_with_zeros(layer, cache, x)
         shapes.append(x.shape)
 
     counts = [

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -30,7 +30,7 @@ from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.tokens import load_tokenizer
 from hpcai.nn.table import SPARSE
 from hpcai.train import early_stopping
-from hpcai.train.builders import base_model, parts, teacher, user_objects
+from hpcai.train.builders import base_model, device, parts, teacher, user_objects
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.identity import TEMPLATE_TIME
 from hpcai.train.options import own_name
@@ -305,7 +305,28 @@ def _arrays(dataset: Dataset) -> dict[str, Any]:
 
 
 def load_checked(options: Options, comm: Communicator, ranks: int) -> tuple[Options, Dataset]:
-    """Return, on all ranks, the options with the defaults for this data, and the data set of `prepare`. Collective."""
+    """Return, on all ranks, the options with the defaults for this data, and the data set of `prepare`. Collective.
+
+    options: as builders/device.py resolves them. The result has "cpu" or "cuda" as its device.
+    """
+    options, dataset = _load_with_defaults(options, comm, ranks)
+    if options.device == "auto":
+        options = dataclasses.replace(options, device=comm.on_root(lambda: _device_for_own_objects(options, dataset, ranks)))
+    return options, dataset
+
+
+def _device_for_own_objects(options: Options, dataset: Dataset, ranks: int) -> Literal["cpu", "cuda"]:
+    """Return the device for --device auto where all ranks have GPUs: the CPU if the user's model or optimizer needs it."""
+    try:
+        _check_own_objects(dataclasses.replace(options, device="cuda"), dataset, ranks)
+    except UsageError as error:
+        _check_own_objects(dataclasses.replace(options, device="cpu"), dataset, ranks)
+        print(f"hpcai: --device auto takes the CPU, since cuda is refused: {error}", file=sys.stderr)
+        return "cpu"
+    return "cuda"
+
+
+def _load_with_defaults(options: Options, comm: Communicator, ranks: int) -> tuple[Options, Dataset]:
     values = comm.on_root(lambda: fine_tuning.defaults(options, ranks)) if options.weights else {}
     if not values:
         return _load_checked(options, comm, ranks)
@@ -353,12 +374,8 @@ def prepare(options: Options, ranks: int, opened: Dataset | None = None) -> Data
     early_stopping.require(options, dataset)
     if options.optimizer == "muon":
         parts.require_matrices(parts.build_model(options, dataset))
-    if own_name.is_own(options.model or "") or own_name.is_own(options.optimizer):
-        model = parts.build_model(options, dataset)
-        early_stopping.require_accuracy(options, model)
-        if own_name.is_own(options.model or ""):
-            user_objects.check_forward(options.model or "", model, dataset, divided=ranks * options.micro_batches > 1)
-        parts.build_optimizer(options, model)
+    if options.device != "auto":
+        _check_own_objects(options, dataset, ranks)
     if options.lora_rank:
         base_model.require(options, parts.build_model(options, dataset))
     if options.teacher:
@@ -370,6 +387,18 @@ def prepare(options: Options, ranks: int, opened: Dataset | None = None) -> Data
     for warning in dataset.warnings:
         print(f"hpcai: warning: {warning}", file=sys.stderr)
     return dataset
+
+
+def _check_own_objects(options: Options, dataset: Dataset, ranks: int) -> None:
+    """Raise UsageError if the user's own model or optimizer does not work with the data, or on the device."""
+    if not own_name.is_own(options.model or "") and not own_name.is_own(options.optimizer):
+        return
+    model = parts.build_model(options, dataset)
+    early_stopping.require_accuracy(options, model)
+    if own_name.is_own(options.model or ""):
+        is_divided = ranks * options.micro_batches > 1
+        user_objects.check_forward(options.model or "", model, dataset, is_divided, device.library_of(options))
+    parts.build_optimizer(options, model)
 
 
 def _check_range(options: Options, dataset: Dataset) -> None:

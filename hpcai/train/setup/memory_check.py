@@ -207,7 +207,8 @@ def _parameters(options: Options, dataset: Dataset) -> tuple[int, int, int]:
     if adapters := base_model.adapters_of(options):
         model = lora.adapted(model, adapters)
     largest = max((slot.stop - slot.start for slot in model.layout.slots), default=0)
-    return model.layout.size, largest, len(parts.build_optimizer(options, model).init(np.zeros(1, np.float32)))
+    state = parts.build_optimizer(options, model).init(placement.library_of(options).zeros(1, np.float32))
+    return model.layout.size, largest, len(state)
 
 
 def _advice(options: Options, axes: meshes.Sizes, ranks: int, need: MemoryNeed) -> str:

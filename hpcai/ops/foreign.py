@@ -1,0 +1,169 @@
+"""Arrays of other libraries, such as PyTorch and Numba, as views of numpy or cupy: by DLPack or `__cuda_array_interface__`.
+
+On a GPU the array's library has a stream of its own. Work on the view waits for that stream, and that stream for the work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import sys
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.text import one_line
+from hpcai.core.xp import Array, namespace, to_host
+from hpcai.errors import UsageError
+from hpcai.ops.gpu.device import import_cupy
+
+GPU_DEVICE_TYPES = (2, 13)
+"""DLPack's kDLCUDA and kDLCUDAManaged."""
+
+FLAGS_OFFSET = 24
+READ_ONLY_FLAG = 1
+"""In DLPack's DLManagedTensorVersioned."""
+
+DEFAULT_STREAMS = (0, 1)
+"""CUDA's legacy default stream has two numbers."""
+
+EXPORT_ERRORS = (AttributeError, BufferError, RuntimeError, TypeError, ValueError)
+"""Libraries refuse to export an array with any of these."""
+
+
+class Borrowed:
+    """A view of another library's array. Work that this thread queues on it follows that library's work so far.
+
+    view: an array of numpy or cupy on the same memory. Call `give_back` after the work is queued.
+    """
+
+    def __init__(self, x: Any, writable: bool = True):
+        """Raises: TypeError, with the reason, if there is no such view."""
+        self.original = x
+        self._stream: int | None = None
+        try:
+            self.view = self._gpu_view(writable) if is_on_gpu(x) else _host_view(x, writable)
+        except (*EXPORT_ERRORS, UsageError) as error:
+            raise TypeError(one_line(error)) from None
+
+    def _gpu_view(self, writable: bool) -> Array:
+        x, cupy = self.original, import_cupy()
+        interface = getattr(x, "__cuda_array_interface__", None)
+        if writable and (_is_read_only_by_dlpack(x) if interface is None else interface["data"][1]):
+            raise TypeError("it is read-only; pass y = cupy.array(x), which then holds the result")
+        self._stream = _stream_of(x, interface)
+        if hasattr(x, "__dlpack__"):  # only DLPack knows bf16; it also orders the streams
+            view: Array = cupy.from_dlpack(x)
+            return view
+        assert interface is not None
+        assert self._stream is not None
+        # With a stream in the interface, cupy would make the host wait.
+        view = cupy.asarray(SimpleNamespace(__cuda_array_interface__=interface | {"stream": None}, owner=x))
+        with view.device:  # type: ignore[attr-defined]
+            _order(cupy, self._stream, cupy.cuda.get_current_stream().ptr)
+        return view
+
+    def give_back(self) -> None:
+        """Make the array's library wait for the work that this thread has queued."""
+        cupy = namespace(self.view)
+        if cupy is np:
+            return
+        with self.view.device:  # type: ignore[attr-defined]
+            current = cupy.cuda.get_current_stream()
+            if self._stream is None:
+                current.synchronize()
+            else:
+                _order(cupy, current.ptr, self._stream)
+
+    @contextlib.contextmanager
+    def using(self) -> Iterator[Array]:
+        """Yield the view, with its GPU as the current device, and give it back afterwards."""
+        with contextlib.nullcontext() if namespace(self.view) is np else self.view.device:  # type: ignore[attr-defined]
+            yield self.view
+        self.give_back()
+
+
+def is_foreign(x: Any) -> bool:
+    """Return whether `x` is an array that offers one of the two protocols, and is neither numpy's nor cupy's."""
+    if isinstance(x, np.ndarray) or namespace(x) is not np:
+        return False
+    return hasattr(type(x), "__dlpack__") or is_on_gpu(x)
+
+
+def is_on_gpu(x: Any) -> bool:
+    """Return whether `x` is an array of any library in the memory of an NVIDIA GPU."""
+    if not hasattr(type(x), "__dlpack_device__"):
+        return hasattr(x, "__cuda_array_interface__")
+    try:
+        return x.__dlpack_device__()[0] in GPU_DEVICE_TYPES
+    except EXPORT_ERRORS:
+        return False
+
+
+def borrow(x: Any, writable: bool = True) -> Borrowed | None:
+    """Return a view of a foreign array; None for any other value, and if `obstacle` has a reason."""
+    if not is_foreign(x):
+        return None
+    try:
+        return Borrowed(x, writable)
+    except TypeError:
+        return None
+
+
+def obstacle(x: Any) -> str:
+    """Return why a foreign array has no writable view; empty if it has one."""
+    try:
+        Borrowed(x)
+    except TypeError as error:
+        return str(error)
+    return ""
+
+
+def as_numpy(value: Any) -> Array:
+    """Return `np.asarray(value)`; of a GPU array of any library, a copy in host memory. Raises: as `np.asarray`."""
+    if type(value) is np.ndarray or not is_on_gpu(value):
+        return np.asarray(value)
+    view = Borrowed(value, writable=False).view if is_foreign(value) else value
+    return to_host(view)
+
+
+def _host_view(x: Any, writable: bool) -> Array:
+    view = np.from_dlpack(x)
+    if writable and not view.flags.writeable:
+        raise TypeError("its library does not export it as writable")
+    return view
+
+
+def _is_read_only_by_dlpack(x: Any) -> bool:
+    """Read DLPack's flag, which cupy ignores. Before version 1.0 there was no flag, so such an array may be immutable."""
+    signature = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)
+    capsule_pointer = signature(("PyCapsule_GetPointer", ctypes.pythonapi))
+    try:
+        capsule = x.__dlpack__(max_version=(1, 0))
+        tensor = capsule_pointer(capsule, b"dltensor_versioned")
+    except (TypeError, ValueError):
+        return True
+    return bool(ctypes.c_uint64.from_address(tensor + FLAGS_OFFSET).value & READ_ONLY_FLAG)
+
+
+def _stream_of(x: Any, interface: dict[str, Any] | None) -> int | None:
+    """Return the stream on which the array's library works; None if it does not say."""
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(x, torch.Tensor):  # its interface names no stream
+        return int(torch.cuda.current_stream(x.device).cuda_stream)
+    if interface is None:
+        return None
+    if interface.get("stream") is None and hasattr(x, "__dlpack__"):
+        return None
+    return interface.get("stream") or DEFAULT_STREAMS[0]
+
+
+def _order(cupy: Any, first: int, second: int) -> None:
+    """Make the stream `second` wait for the work that the stream `first` has been given so far."""
+    if first == second or (first in DEFAULT_STREAMS and second in DEFAULT_STREAMS):
+        return
+    event = cupy.cuda.Event(disable_timing=True)
+    cupy.cuda.runtime.eventRecord(event.ptr, first)
+    cupy.cuda.runtime.streamWaitEvent(second, event.ptr)

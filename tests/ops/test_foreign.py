@@ -1,0 +1,191 @@
+"""Arrays of other libraries in collectives, messages and reducers: in place, and in the order of their own streams."""
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.core.xp import bfloat16, namespace, to_host
+from hpcai.errors import RankMismatch
+from hpcai.ops import foreign
+from hpcai.reduce.named import by_name
+from hpcai.reduce.policy import by_parts, policy
+from tests import device
+
+
+class WithInterface:
+    """As an array of Numba: it names its stream."""
+
+    def __init__(self, memory, stream=None, read_only=False):
+        self.memory = memory
+        address = memory.data.ptr, read_only
+        self.__cuda_array_interface__ = memory.__cuda_array_interface__ | {"stream": stream and stream.ptr, "data": address}
+
+
+class WithDlpack:
+    """An array that offers DLPack only, and so does not name its stream."""
+
+    def __init__(self, memory, stream=None):
+        self.memory, self.stream = memory, stream
+
+    def __dlpack_device__(self):
+        return self.memory.__dlpack_device__()
+
+    def __dlpack__(self, **named):
+        if self.stream is None:
+            return self.memory.__dlpack__(**named)
+        with self.stream:
+            return self.memory.__dlpack__(**named)
+
+
+KINDS = {"host": ("numpy", WithDlpack), "DLPack": ("cupy", WithDlpack), "interface": ("cupy", WithInterface)}
+
+
+@pytest.fixture(params=KINDS)
+def make(request):
+    name, wrap = KINDS[request.param]
+    xp = device.library(name)
+    if xp is np and np.lib.NumpyVersion(np.__version__) < "2.2.0":
+        pytest.skip("this numpy makes read-only views of DLPack")
+    return lambda values: wrap(xp.array(values))
+
+
+def values_of(rank):
+    return np.arange(8, dtype=np.float32).reshape(2, 4) + 10 * rank
+
+
+CALLS = {
+    "allreduce": lambda comm, x: comm.allreduce(x, "mean"),
+    "by a ring": lambda comm, x: comm.allreduce(x, algorithm="ring"),
+    "iallreduce": lambda comm, x: comm.iallreduce(x).wait(),
+    "two halves": lambda comm, x: (comm.reduce_scatter(x), comm.allgather(x))[1],
+    "broadcast": lambda comm, x: comm.broadcast(x, 1),
+    "alltoall": lambda comm, x: comm.alltoall(x),
+    "isend": lambda comm, x: comm.recv(x, 0) if comm.rank else (comm.isend(x, 1).wait(), x)[1],
+    "send": lambda comm, x: (comm.send(x, 1 - comm.rank), comm.recv(x, 1 - comm.rank))[1],
+}
+
+
+def test_calls_work_in_place_and_return_the_array(make):
+    def program(comm):
+        for name, call in CALLS.items():
+            x = make(values_of(comm.rank))
+            assert call(comm, x) is x, name
+            np.testing.assert_array_equal(to_host(x.memory), call(comm, values_of(comm.rank)), name)
+
+    threads.run(2, program)
+
+
+def test_a_change_of_the_chunk_reaches_the_array(make):
+    def program(comm):
+        x = make(np.ones(4, np.float32))
+        chunk = comm.reduce_scatter(x)
+        chunk[...] = namespace(chunk).asarray(np.full(2, comm.rank, np.float32))
+        return to_host(comm.allgather(x).memory).tolist()
+
+    assert threads.run(2, program) == [[0, 0, 1, 1]] * 2
+
+
+REDUCERS = {
+    **{name: lambda name=name: by_name(name, 2) for name in ("none", "int8", "int8sum", "randomk:0.5")},
+    "without feedback": lambda: by_name("bf16", 2, feedback=False),
+    "policy": lambda: policy(by_name("int8", 2), warmup=1),
+    "parts": lambda: by_parts([(slice(0, 100), by_name("none", 2)), (slice(100, 600), by_name("sign", 2))]),
+}
+
+
+@pytest.mark.parametrize("name", REDUCERS)
+def test_reducers_leave_the_mean_in_the_array(make, name):
+    def program(comm):
+        reducer, values = REDUCERS[name](), np.random.default_rng(comm.rank).standard_normal((2, 600), np.float32)
+        state, host_state = reducer.init(make(values[0])), reducer.init(values[0])
+        for row in values:
+            x = make(row)
+            mean, _, state = reducer.reduce(x, comm, state)
+            expected, _, host_state = reducer.reduce(row.copy(), comm, host_state)
+            assert mean is x
+            np.testing.assert_array_equal(to_host(x.memory), expected)
+
+    threads.run(2, program)
+
+
+def test_bf16_comes_by_dlpack():
+    xp = device.library("cupy")
+
+    def program(comm):
+        return comm.allreduce(WithDlpack(xp.asarray(np.ones(4, bfloat16)))).memory.get().tolist()
+
+    assert threads.run(2, program) == [[2] * 4] * 2
+
+
+@pytest.mark.parametrize("name", ["allreduce", "iallreduce", "isend"])
+@pytest.mark.parametrize("wrap", [WithInterface, WithDlpack])
+def test_a_call_follows_and_precedes_the_work_of_the_arrays_own_stream(wrap, name):
+    xp = device.library("cupy")
+
+    def program(comm):
+        own, current = xp.cuda.Stream(non_blocking=True), xp.cuda.Stream(non_blocking=True)
+        source, memory, result = xp.asarray(values_of(comm.rank)), xp.zeros((2, 4), np.float32), xp.zeros((2, 4), np.float32)
+        xp.cuda.Device().synchronize()
+        with own:
+            memory[...] = source
+        with current:
+            CALLS[name](comm, wrap(memory, own))
+        with own:
+            result[...] = memory
+            np.testing.assert_array_equal(result.get(), CALLS[name](comm, values_of(comm.rank)))
+
+    threads.run(2, program)
+
+
+@device.only_standin
+def test_the_host_does_not_wait_for_a_named_stream():
+    xp = device.library("cupy")
+    x = WithInterface(xp.empty(4, np.float32), stream := xp.cuda.Stream(non_blocking=True))
+    with device.calls() as calls, foreign.Borrowed(x).using() as view:
+        assert view.data.ptr == x.memory.data.ptr
+    assert stream.ptr
+    assert not [call for call in calls if call.kind in ("wait", "poll")]
+
+
+class Immutable(WithDlpack):
+    """As an array of an older JAX: DLPack before version 1.0 cannot say whether it may be written."""
+
+    def __dlpack__(self, stream=None):
+        return self.memory.__dlpack__()
+
+
+def test_an_array_that_may_not_be_written_is_refused_on_all_ranks_but_can_be_sent():
+    xp = device.library("cupy")
+    arrays = {
+        "expected a GPU array that cupy can write to, got .*WithInterface: it is read-only": WithInterface(
+            xp.zeros(2), None, True
+        ),
+        "expected a GPU array that cupy can write to, got .*Immutable: it is read-only": Immutable(xp.zeros(2)),
+        "expected a numpy array, got .*WithDlpack, which numpy cannot write to": WithDlpack(np.broadcast_to(0.0, 2)),
+    }
+
+    def program(comm, x, words):
+        with pytest.raises(RankMismatch if comm.rank else TypeError, match=words):
+            comm.allreduce(np.zeros(2) if comm.rank else x)
+
+    def send_to_itself(comm, x):
+        comm.send(x, 0)
+        comm.receive(received := np.ones(2), 0).wait()
+        return received.tolist()
+
+    for words, x in arrays.items():
+        threads.run(2, program, x, words)
+        with pytest.raises(TypeError, match="int8, error feedback expected an array that it can write to"):
+            by_name("int8", 2).init(x)
+    assert threads.run(1, send_to_itself, next(iter(arrays.values()))) == [[0, 0]]
+
+
+def test_a_tensor_of_pytorch():
+    torch = pytest.importorskip("torch", minversion="2.9")
+
+    def program(comm):
+        with pytest.raises(TypeError, match=r"got torch.Tensor, .* use tensor.detach\(\)"):
+            comm.allreduce(torch.ones(3, requires_grad=True))
+        return comm.allreduce(torch.ones(3)).tolist()
+
+    assert threads.run(2, program) == [[2, 2, 2]] * 2
