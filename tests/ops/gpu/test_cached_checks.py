@@ -1,5 +1,7 @@
 """A GPU call like an accepted one skips the full check, and is still refused for what differs from it."""
 
+from __future__ import annotations
+
 import numpy as np
 import pytest
 
