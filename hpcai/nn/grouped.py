@@ -1,7 +1,8 @@
 """The layers of a llama that a gpt lacks: grouped-query attention with rotary positions, gates, scaled and capped values.
 
 Before attention a row is (kv_heads, group + 2, d): for each key-value head its `group` queries, its key and its value. So ranks
-split attention between any two key-value heads.
+split attention between any two key-value heads. A GPU's kernels work on that layout. On a CPU each query head gets copies of its
+key and value, for the kernel that a gpt uses.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, namespace, to_library
-from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims
+from hpcai.core.xp import Array, accumulation_dtype, namespace, to_library
+from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, supports_16_bits
 from hpcai.nn.rotary import Rotary
 from hpcai.nn.split import Split
 
 QUERIES_AT_ONCE = 256
-"""Attention with a window or a cap keeps the scores of this many queries of a sequence in memory."""
+"""On a CPU, attention with a window or a cap keeps the scores of this many queries of a sequence in memory."""
 
 NORMED = {"query": slice(None, -2), "key": slice(-2, -1)}
 """The parameters of `head_norm`, each with its heads in a group."""
@@ -54,10 +55,28 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
     def angles(dtype: np.dtype, xp: Any) -> list[Array]:
         return [to_library(table, xp) for table in heads.rotary.at(np.arange(context), dtype)]
 
+    def forward_on_gpu(cache: Cache, x: Array) -> Array:
+        dtype, spans = accumulation_dtype(x.dtype), cache.get("spans")
+        qkv = heads.grouped(buffer(x.shape, x))
+        ops.rotate_into(qkv, heads.grouped(x), *angles(dtype, namespace(x)), spans, heads.scale)
+        y = buffer((len(x), count * heads.width), x)
+        norms = buffer((len(x) // context, count, context), x, dtype)
+        cache["qkv"], cache["y"], cache["norms"] = qkv, y, norms
+        return ops.gqa_into(y, norms, qkv, spans, heads.window, heads.cap)
+
+    def backward_on_gpu(cache: Cache, dy: Array) -> Array:
+        qkv, norms, spans = cache["qkv"], cache["norms"], cache.get("spans")
+        dx = buffer((len(dy), (count + 2 * heads.kv_heads) * heads.width), dy)
+        dqkv = ops.gqa_backward_into(heads.grouped(dx), dy, cache["y"], norms, qkv, spans, heads.window, heads.cap)
+        ops.rotate_into(dqkv, dqkv, *angles(norms.dtype, namespace(dy)), spans, heads.scale, True)
+        return dx
+
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        if namespace(x) is not np:
+            return forward_on_gpu(cache, x)
         y, qkv = buffer((len(x), count * heads.width), x), buffer((len(x), 3 * count * heads.width), x)
-        cache["qkv"] = ops.rotary_into(qkv, heads.grouped(x), *angles(x.dtype, namespace(x)), heads.scale)
+        cache["qkv"] = ops.rotary_into(qkv, heads.grouped(x), *angles(x.dtype, np), heads.scale)
         if not by_kernel:
             return _attend(y, qkv, heads, context)
         cache["y"], cache["norms"] = y, buffer((len(x) // context, count, context), x)
@@ -65,15 +84,17 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
+        if namespace(dy) is not np:
+            return backward_on_gpu(cache, dy)
         dqkv, dx = buffer(cache["qkv"].shape, dy), buffer((len(dy), (count + 2 * heads.kv_heads) * heads.width), dy)
         if by_kernel:
             ops.attention_backward_into(dqkv, dy, cache["y"], cache["norms"], cache["qkv"], count)
         else:
             _attend_backward(dqkv, dy, cache["qkv"], heads, context)
-        ops.rotary_backward_into(heads.grouped(dx), dqkv, *angles(dy.dtype, namespace(dy)), heads.scale)
+        ops.rotary_backward_into(heads.grouped(dx), dqkv, *angles(dy.dtype, np), heads.scale)
         return dx
 
-    return Layer(name, {}, forward, backward, kind="grouped_attention", settings={"heads": heads})
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="grouped_attention", settings={"heads": heads}))
 
 
 def _by_head(x: Array, heads: Heads, context: int) -> Array:
@@ -85,17 +106,17 @@ def _by_head(x: Array, heads: Heads, context: int) -> Array:
 
 def _probabilities(q: Array, k: Array, heads: Heads) -> Iterator[tuple[slice, slice, Array, Any]]:
     """Yield for a sequence some queries, the keys that they see, their probabilities, and the slope of scores by q k^T."""
-    xp, context, window = namespace(q), q.shape[1], heads.window or q.shape[1]
+    context, window = q.shape[1], heads.window or q.shape[1]
     for first in range(0, context, QUERIES_AT_ONCE):
         queries = slice(first, min(first + QUERIES_AT_ONCE, context))
         keys, slope = slice(max(0, first + 1 - window), queries.stop), 1 / sqrt(heads.width)
         scores = q[:, queries] @ k[:, keys].transpose(0, 2, 1) * slope
         if heads.cap:
-            tanh = xp.tanh(scores / heads.cap)
+            tanh = np.tanh(scores / heads.cap)
             scores, slope = heads.cap * tanh, (1 - tanh * tanh) * slope
-        distance = xp.arange(context)[queries, None] - xp.arange(context)[keys]
+        distance = np.arange(context)[queries, None] - np.arange(context)[keys]
         scores[:, (distance < 0) | (distance >= window)] = -np.inf
-        p = xp.exp(scores - scores.max(2, keepdims=True))
+        p = np.exp(scores - scores.max(2, keepdims=True))
         yield queries, keys, p / p.sum(2, keepdims=True), slope
 
 
@@ -121,7 +142,7 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
     """RMSNorm of each query and each key; values pass. Factors are offset + weight. Source: Henry et al., arXiv:2010.04245."""
 
     def rows_of(x: Array, key: str) -> Array:
-        return namespace(x).ascontiguousarray(heads.grouped(x)[:, :, NORMED[key]]).reshape(-1, heads.width)
+        return np.ascontiguousarray(heads.grouped(x)[:, :, NORMED[key]]).reshape(-1, heads.width)
 
     def put(y: Array, key: str, rows: Array) -> None:
         target = heads.grouped(y)[:, :, NORMED[key]]
@@ -129,6 +150,11 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        if namespace(x) is not np:
+            y, inverse = buffer(x.shape, x), buffer(heads.grouped(x).shape[:3], x, accumulation_dtype(x.dtype))
+            cache["x"], cache["inverse"] = heads.grouped(x), inverse
+            ops.head_norm_into(heads.grouped(y), inverse, cache["x"], params["query"], params["key"], offset, epsilon)
+            return y
         y = x.copy()
         for key in NORMED:
             rows = rows_of(x, key)
@@ -138,12 +164,20 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        if namespace(dy) is not np:
+            ops.head_norm_gradients_into(grads["query"], grads["key"], heads.grouped(dy), cache["x"], cache["inverse"])
+        else:
+            for key in NORMED:
+                ops.layer_norm_gradients_into(grads[key], None, rows_of(dy, key), *cache[key])
         for key in NORMED:
-            ops.layer_norm_gradients_into(grads[key], None, rows_of(dy, key), *cache[key])
             split.sum_into(grads[key])
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
+        if namespace(dy) is not np:
+            dx, weights = buffer(dy.shape, dy), (params["query"], params["key"])
+            ops.head_norm_backward_into(heads.grouped(dx), heads.grouped(dy), cache["x"], cache["inverse"], *weights, offset)
+            return dx
         dx = dy.copy()
         for key in NORMED:
             rows = rows_of(dy, key)
@@ -151,7 +185,7 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
         return dx
 
     parameters = dict.fromkeys(NORMED, Parameter((heads.width,), 1 - offset, "constant"))
-    return Layer(name, parameters, forward, backward, gradients, settings={"heads": heads})
+    return supports_16_bits(Layer(name, parameters, forward, backward, gradients, settings={"heads": heads}))
 
 
 def gate(name: str, gelu: bool) -> Layer:
@@ -166,26 +200,26 @@ def gate(name: str, gelu: bool) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.gate_backward_into(buffer(cache["x"].shape, dy), dy, cache["x"], gelu)
 
-    return Layer(name, {}, forward, backward, kind="gate", settings={"gelu": gelu})
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="gate", settings={"gelu": gelu}))
 
 
 def scaled(name: str, factor: float) -> Layer:
     """y = factor * x."""
 
     def multiply(params: Params, cache: Cache, x: Array) -> Array:
-        return namespace(x).multiply(x, factor, out=buffer(x.shape, x))
+        return ops.scale_into(buffer(x.shape, x), x, factor)
 
-    return Layer(name, {}, multiply, multiply)
+    return supports_16_bits(Layer(name, {}, multiply, multiply))
 
 
 def capped(name: str, cap: float) -> Layer:
     """y = cap * tanh(x / cap). Source: Gemma Team, arXiv:2408.00118."""
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        cache["tanh"] = namespace(x).tanh(x / cap)
-        return cap * cache["tanh"]
+        cache["tanh"] = buffer(x.shape, x)
+        return ops.soft_cap_into(buffer(x.shape, x), cache["tanh"], x, cap)
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        return dy * (1 - cache["tanh"] * cache["tanh"])
+        return ops.soft_cap_backward_into(buffer(dy.shape, dy), dy, cache["tanh"])
 
-    return Layer(name, {}, forward, backward)
+    return supports_16_bits(Layer(name, {}, forward, backward))

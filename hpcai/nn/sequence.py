@@ -13,9 +13,9 @@ from typing import NamedTuple, cast
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array, accumulation_dtype, namespace
 from hpcai.errors import UsageError
-from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, lazy, multiplied
+from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, lazy, multiplied, supports_16_bits
 from hpcai.nn.split import WHOLE, Split
 from hpcai.ops import random
 from hpcai.ops.signature import converting, takes
@@ -142,16 +142,17 @@ def attention(name: str, heads: int, context: int) -> Layer:
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        y, norms = buffer((len(x), x.shape[1] // 3), x), buffer((len(x) // context, heads, context), x)
+        y = buffer((len(x), x.shape[1] // 3), x)
+        norms = buffer((len(x) // context, heads, context), x, accumulation_dtype(x.dtype))
         cache["x"], cache["y"], cache["norms"] = x, y, norms
-        return ops.attention_into(y, norms, x, heads)
+        return ops.attention_into(y, norms, x, heads, cache.get("spans"))
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         x = cache["x"]
-        return ops.attention_backward_into(buffer(x.shape, dy), dy, cache["y"], cache["norms"], x, heads)
+        return ops.attention_backward_into(buffer(x.shape, dy), dy, cache["y"], cache["norms"], x, heads, cache.get("spans"))
 
-    return Layer(name, {}, forward, backward, kind="attention", settings={"heads": heads})
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="attention", settings={"heads": heads}))
 
 
 def dropout(

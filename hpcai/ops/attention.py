@@ -1,7 +1,10 @@
 """Causal self-attention: a C++ kernel for f32; for f64 numpy, with the whole matrix of probabilities.
 
 x: (rows, 3 * width), the queries, keys and values of each row, heads side by side. y: (rows, width). norms: (sequences, heads,
-context), the log-sum-exp of each query's scores, from which backward recomputes the probabilities.
+context), the log-sum-exp of each query's scores, from which backward recomputes the probabilities. spans: see `spans_into`.
+
+Spans, and grouped-query attention with its window and cap, have kernels on GPUs only. On CPUs they run as references, and layers
+take faster ways (nn/packed.py, nn/grouped.py).
 """
 
 from __future__ import annotations
@@ -12,42 +15,94 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.ops import native
-from hpcai.ops.reference import rows
+from hpcai.ops.reference import gated, rows
 from hpcai.ops.signature import takes
 
 _FIT = {
     "rows == sequences * context": "as many rows as sequences times context",
     "min(heads, context) >= 1 and width >= heads and width % heads == 0": "heads and context from 1, a width divisible by heads",
 }
+_GROUPS_FIT = {
+    "rows == sequences * context": "as many rows as sequences times context",
+    "min(kv_heads, members - 2, d, context) >= 1": "heads, a head's width and context from 1",
+    "heads == kv_heads * (members - 2) and size == heads * d": "a norm and an output for each query head",
+    "min(window, cap) >= 0": "a window and a cap from 0",
+}
 
 
-@takes(y="T rows width", norms="T sequences heads context", x="T rows 3*width", writes="y norms", where=_FIT)
-def attention_into(y: Array, norms: Array, x: Array, heads: int) -> Array:
+@takes(spans="i32 windows*context 2", target="i64 windows context", writes="spans", where={"context": "a context from 1"})
+def spans_into(spans: Array, target: Array) -> Array:
+    """spans = for each row of packed windows (core/packing.py), the positions in its window at which its sequence starts and
+    stops. Returns spans.
+    """
+    return gated.spans_into(spans, target)
+
+
+@takes(y="S rows width", norms="T sequences heads context", x="S rows 3*width", spans="i32 rows 2", writes="y norms", where=_FIT)
+def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None) -> Array:
     """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its own position. Returns y."""
     context, width = norms.shape[2], x.shape[1] // (3 * heads)
-    if _by_kernel(x):
+    if spans is None and _by_kernel(x):
         native.kernels().attention(*map(native.address, (y, norms, x)), len(norms), context, heads, width, 1 / sqrt(width))
         return y
-    return rows.attention_into(y, norms, x, heads)
+    return rows.attention_into(y, norms, x, heads, spans)
 
 
 @takes(
-    dx="T rows 3*width",
-    dy="T rows width",
-    y="T rows width",
+    dx="S rows 3*width",
+    dy="S rows width",
+    y="S rows width",
     norms="T sequences heads context",
-    x="T rows 3*width",
+    x="S rows 3*width",
+    spans="i32 rows 2",
     writes="dx",
     where=_FIT,
 )
-def attention_backward_into(dx: Array, dy: Array, y: Array, norms: Array, x: Array, heads: int) -> Array:
+def attention_backward_into(
+    dx: Array, dy: Array, y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None
+) -> Array:
     """dx = the gradient of x, from dy = the gradient of y and the arrays of attention_into. Returns dx."""
     context, width = norms.shape[2], x.shape[1] // (3 * heads)
-    if _by_kernel(x):
+    if spans is None and _by_kernel(x):
         arrays = map(native.address, (dx, dy, y, norms, x))
         native.kernels().attention_backward(*arrays, len(norms), context, heads, width, 1 / sqrt(width))
         return dx
-    return rows.attention_backward_into(dx, dy, y, norms, x, heads)
+    return rows.attention_backward_into(dx, dy, y, norms, x, heads, spans)
+
+
+@takes(
+    y="S rows size",
+    norms="T sequences heads context",
+    x="S rows kv_heads members d",
+    spans="i32 rows 2",
+    writes="y norms",
+    where=_GROUPS_FIT,
+)
+def gqa_into(y: Array, norms: Array, x: Array, spans: Array | None = None, window: int = 0, cap: float = 0.0) -> Array:
+    """y = causal grouped-query attention. Returns y.
+
+    x: for each key-value head its queries, its key and its value.
+    window: a query sees this many keys, its own included; 0: all.
+    cap: scores become cap * tanh(score / cap); 0: they stay.
+    """
+    return gated.gqa_into(y, norms, x, spans, window, cap)
+
+
+@takes(
+    dx="S rows kv_heads members d",
+    dy="S rows size",
+    y="S rows size",
+    norms="T sequences heads context",
+    x="S rows kv_heads members d",
+    spans="i32 rows 2",
+    writes="dx",
+    where=_GROUPS_FIT,
+)
+def gqa_backward_into(
+    dx: Array, dy: Array, y: Array, norms: Array, x: Array, spans: Array | None = None, window: int = 0, cap: float = 0.0
+) -> Array:
+    """dx = the gradient of x, from dy = the gradient of y and the arguments of gqa_into. Returns dx."""
+    return gated.gqa_backward_into(dx, dy, y, norms, x, spans, window, cap)
 
 
 def _by_kernel(x: Array) -> bool:

@@ -1,4 +1,4 @@
-"""Operations of Llama-type models: gates and rotary positions. f32 runs in C++, with the bits of these loops.
+"""Operations of Llama-type models: gates, rotary positions, norms of heads, caps. On CPUs the loops below run in C++ for f32.
 
 With grouped-query attention a row of x is (kv_heads, group + 2, d): for each key-value head its queries, its key and its value.
 """
@@ -7,12 +7,15 @@ from __future__ import annotations
 
 from hpcai.core.xp import Array
 from hpcai.ops.jit import native_or_compiled
+from hpcai.ops.reference import gated as reference
 from hpcai.ops.reference.gated import GELU, SILU
 from hpcai.ops.sequence import _exp
 from hpcai.ops.signature import takes
 
 _ANGLES = {"angles >= 1 and 2 * half <= d": "at least one row of angles, and at most an angle for two elements of a head"}
 _GROUPS = {"members >= 3 and size == 3 * kv_heads * (members - 2) * d": "a query, a key and a value for each query head"}
+_MEMBERS = {"members >= 3 and d >= 1": "queries, a key and a value for each key-value head"}
+_HEADS = "S rows kv_heads members d"
 
 
 @native_or_compiled
@@ -25,7 +28,7 @@ def _gate(y, x, a, b):
             out[j] = g / (one + _exp(-g * (a + b * g * g))) * up[j]
 
 
-@takes(y="T rows columns", x="T rows 2*columns", writes="y")
+@takes(y="S rows columns", x="S rows 2*columns", writes="y")
 def gate_into(y: Array, x: Array, gelu: bool = False) -> Array:
     """y = SiLU(gate) * up, the two halves of x's columns; gelu: with GELU's approximation by tanh instead. Returns y.
 
@@ -47,7 +50,7 @@ def _gate_backward(dx, dy, x, a, b):
             dup[j] = row[j] * g * sigmoid
 
 
-@takes(dx="T rows 2*columns", dy="T rows columns", x="T rows 2*columns", writes="dx")
+@takes(dx="S rows 2*columns", dy="S rows columns", x="S rows 2*columns", writes="dx")
 def gate_backward_into(dx: Array, dy: Array, x: Array, gelu: bool = False) -> Array:
     """dx = the gradient of gate_into's input. Returns dx."""
     _gate_backward(dx, dy, x, *map(x.dtype.type, GELU if gelu else SILU))
@@ -123,3 +126,66 @@ def rotary_backward_into(dx: Array, dy: Array, cos: Array, sin: Array, scale: fl
     """dx = the gradient of rotary_into's input. Returns dx."""
     _rotary_backward(dx, dy, cos, sin, dx.dtype.type(scale))
     return dx
+
+
+# On GPUs heads stay grouped from the first product to attention. On CPUs these operations run as references.
+
+
+@takes(
+    y=_HEADS,
+    x=_HEADS,
+    cos="T angles half",
+    sin="T angles half",
+    spans="i32 rows 2",
+    writes="y",
+    same="y x",
+    where=_ANGLES | _MEMBERS,
+)
+def rotate_into(
+    y: Array, x: Array, cos: Array, sin: Array, spans: Array | None = None, scale: float = 1.0, back: bool = False
+) -> Array:
+    """y = x with its queries and keys rotated as in rotary_into, and its queries times `scale`. y may be x. Returns y.
+
+    spans: see attention.py; positions begin anew in each sequence.
+    back: rotate the other way, which turns the gradient of y into that of x.
+    """
+    return reference.rotate_into(y, x, cos, sin, spans, scale, back)
+
+
+@takes(y=_HEADS, inverse="T rows kv_heads members", x=_HEADS, query="S d", key="S d", writes="y inverse", where=_MEMBERS)
+def head_norm_into(y: Array, inverse: Array, x: Array, query: Array, key: Array, offset: float, epsilon: float) -> Array:
+    """y = x with the RMSNorm of each query and each key, whose factors are offset + query and offset + key. Returns y.
+
+    For backward, inverse = 1 / the root mean square of each head.
+    """
+    return reference.head_norm_into(y, inverse, x, query, key, offset, epsilon)
+
+
+@takes(dx=_HEADS, dy=_HEADS, x=_HEADS, inverse="T rows kv_heads members", query="S d", key="S d", writes="dx", where=_MEMBERS)
+def head_norm_backward_into(dx: Array, dy: Array, x: Array, inverse: Array, query: Array, key: Array, offset: float) -> Array:
+    """dx = the gradient of head_norm_into's input. Returns dx."""
+    return reference.head_norm_backward_into(dx, dy, x, inverse, query, key, offset)
+
+
+@takes(dquery="T d", dkey="T d", dy=_HEADS, x=_HEADS, inverse="T rows kv_heads members", writes="dquery dkey", where=_MEMBERS)
+def head_norm_gradients_into(dquery: Array, dkey: Array, dy: Array, x: Array, inverse: Array) -> None:
+    """Write the gradients of head_norm_into's query and key, summed over rows and heads."""
+    reference.head_norm_gradients_into(dquery, dkey, dy, x, inverse)
+
+
+@takes(y="S *", x="S *", writes="y", same="y x")
+def scale_into(y: Array, x: Array, factor: float) -> Array:
+    """y = factor * x. y may be x. Returns y."""
+    return reference.scale_into(y, x, factor)
+
+
+@takes(y="S *", tanh="S *", x="S *", writes="y tanh", where={"cap > 0": "a cap above 0"})
+def soft_cap_into(y: Array, tanh: Array, x: Array, cap: float) -> Array:
+    """y = cap * tanh(x / cap); for backward, tanh = y / cap. Returns y."""
+    return reference.soft_cap_into(y, tanh, x, cap)
+
+
+@takes(dx="S *", dy="S *", tanh="S *", writes="dx")
+def soft_cap_backward_into(dx: Array, dy: Array, tanh: Array) -> Array:
+    """dx = the gradient of soft_cap_into's input. Returns dx."""
+    return reference.soft_cap_backward_into(dx, dy, tanh)

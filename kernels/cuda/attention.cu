@@ -1,39 +1,91 @@
-// Causal self-attention of f32 without the matrix of probabilities; hpcai/ops/attention.py says what the arrays are.
+// Causal self-attention without the matrix of probabilities; hpcai/ops/attention.py says what the arrays are.
 //
 // A group of lanes holds one query (or, for the gradients of keys and values, one key), 16 elements of the head a lane. It goes through
-// tiles of 32 keys (or queries) in shared memory, some at a time, with a running maximum and sum. Source: Dao et al., arXiv:2205.14135.
-// Lane p of a group holds elements 4 (p + lanes i) on, so that the group reads neighbouring 16 bytes.
+// tiles of keys (or queries) in shared memory, some at a time, with a running maximum and sum. Source: Dao et al., arXiv:2205.14135.
+// Lane p of a group holds elements 4 (p + lanes i) on, so that the group reads neighbouring 16 bytes. A block skips the tiles that none
+// of its rows sees, so a window or short sequences save their share of the time.
 //
-// WIDTH is 32, 64 or 128, and not less than a head's width. Blocks are of 128 threads, and a block takes 128 * 16 / WIDTH queries.
+// Arithmetic, tiles, `norms` and `along` are f32. The type of the other arrays is an argument, not a template's parameter: only the
+// code outside the inner loops depends on it, and so a third as many kernels have to be compiled.
 //
-//   attention_WIDTH(y, norms, x, long sequences, long context, long heads, long width, float scale)
-//   attention_queries_WIDTH(dx, along, dy, y, norms, x, ...)      gradients of queries; along: (sequences, heads, context), dy times y
-//   attention_keys_WIDTH(dx, dy, along, norms, x, ...)            then those of keys and values
+// WIDTH is 32, 64, 128 or 256, and not less than a head's width. Blocks are of max(128, WIDTH) threads.
+//
+//   attention_WIDTH(y, norms, x, SHAPE)
+//   attention_queries_WIDTH(dx, along, dy, y, norms, x, SHAPE)    gradients of queries; along: (sequences, heads, context), dy times y
+//   attention_keys_WIDTH(dx, dy, along, norms, x, SHAPE)          then those of keys and values
+//
+// SHAPE stands for the fields of `Shape`, in their order.
 #include "hpcai/exponential.hpp"
 #include "pieces.hpp"
 
 namespace hpcai {
 
-constexpr int kTileRows = 32, kOwn = 16, kThreads = 128, kAtOnce = 8;
+constexpr int kOwn = 16, kPiece = 4, kAtOnce = 8;
 constexpr float kFarBelow = -3.0e38f;
+constexpr int kResidentThreads = 384;  // of a multiprocessor, at least: each has 168 registers then, and with 128 some would spill
 
-struct Shape { long sequences, context, heads, width; float scale; };
+enum Stored { kFloat, kBfloat, kHalf };
 
-// One head of one sequence, and the row of it that a group of lanes holds.
+HPCAI_TILE int lesser(int a, int b) { return a < b ? a : b; }
+HPCAI_TILE int greater(int a, int b) { return a > b ? a : b; }
+HPCAI_TILE float exponential_of(float x) { return exponential<std::uint32_t>(x); }
+
+struct Shape {
+    const int* spans;  // (rows, 2): the positions at which each row's packed sequence starts and stops; may be null
+    int sequences, context, kv_heads, group, width;
+    int columns, between_heads, first_key, first_value;  // in a row of x: its length, and from key-value head to key-value head
+    int window;  // from 1 to `context`
+    float scale, cap;
+    int stored;
+
+    HPCAI_TILE int heads() const { return kv_heads * group; }
+    HPCAI_TILE int query_column(int head) const { return head / group * between_heads + head % group * width; }
+
+    // The first key that a query sees, and the first query that no longer sees a key. Neither falls from one position to the next.
+    HPCAI_TILE int first_seen(long begin, int query) const {
+        const int start = spans ? lesser(spans[2 * (begin + query)], query) : 0;
+        return greater(greater(start, query - window + 1), 0);
+    }
+    HPCAI_TILE int stop_seeing(long begin, int key) const {
+        const int stop = spans ? lesser(spans[2 * (begin + key) + 1], context) : context;
+        return key + lesser(greater(stop - key, 1), window);
+    }
+
+    // The score for the product of a query and a key, and its derivative by that product.
+    HPCAI_TILE float score(float product, float& slope) const {
+        slope = scale;
+        if (cap == 0.0f) return product * scale;
+        const float tanh = tanhf(product * (scale / cap));
+        slope *= 1.0f - tanh * tanh;
+        return cap * tanh;
+    }
+};
+
+// One head of one sequence, and the position in it that a group of lanes holds.
 template <int kWidth>
 struct Place {
+    static constexpr int kThreads = kWidth < 128 ? 128 : kWidth, kTileRows = kWidth <= 128 ? 32 : 16;
     static constexpr int kLanes = kWidth / kOwn, kGroups = kThreads / kLanes;
-    long begin;  // of the sequence
-    long head, first, row;
-    HPCAI_TILE static long blocks(const Shape& shape) { return shape.sequences * shape.heads * ((shape.context + kGroups - 1) / kGroups); }
-    HPCAI_TILE Place(const Shape& shape, long block) {
-        const long parts = (shape.context + kGroups - 1) / kGroups;
-        begin = block / parts / shape.heads * shape.context;
-        head = block / parts % shape.heads;
-        first = block % parts * kGroups;
-        row = first + threadIdx.x / kLanes;
+    long sequence, begin;  // begin: the sequence's first row
+    int head, first, end;  // the block's positions
+    int row;               // a group beyond `end` repeats the last position, and writes nothing
+    bool real;
+
+    HPCAI_TILE static int parts(const Shape& shape) { return (shape.context + kGroups - 1) / kGroups; }
+    HPCAI_TILE static long blocks(const Shape& shape, int heads) { return long(shape.sequences) * heads * parts(shape); }
+    HPCAI_TILE Place(const Shape& shape, int heads, long block) {
+        const long whole = block / parts(shape);
+        sequence = whole / heads;
+        begin = sequence * shape.context;
+        head = int(whole - sequence * heads);
+        first = int(block - whole * parts(shape)) * kGroups;
+        end = lesser(first + kGroups, shape.context);
+        real = first + int(threadIdx.x) / kLanes < end;
+        row = real ? first + int(threadIdx.x) / kLanes : end - 1;
     }
-    HPCAI_TILE static int column(int i) { return 4 * (int(threadIdx.x) % kLanes + kLanes * (i / 4)) + i % 4; }
+    // Where a query head's positions begin in `norms` and `along`.
+    HPCAI_TILE long norms_of(const Shape& shape, int query_head) const { return (sequence * shape.heads() + query_head) * shape.context; }
+    HPCAI_TILE static int column(int i) { return kPiece * (int(threadIdx.x) % kLanes + kLanes * (i / kPiece)) + i % kPiece; }
     // The sum over the lanes of a group.
     HPCAI_TILE static float together(float mine) {
         for (int other = 1; other < kLanes; other *= 2) mine += __shfl_xor_sync(0xffffffffu, mine, other);
@@ -41,30 +93,70 @@ struct Place {
     }
 };
 
-// The columns of a head in a matrix with `stride` columns.
-template <class T>
+// The columns of a head in the rows of a sequence.
+template <int kWidth>
 struct Head {
-    T* x;
-    long stride, width;
-    bool aligned;
-    HPCAI_TILE Head(T* matrix, long begin, long stride, long column, long width)
-        : x(matrix + begin * stride + column), stride(stride), width(width), aligned(phase<4>(matrix + column) == 0 && stride % 4 == 0) {}
-    template <class P>
-    HPCAI_TILE void get(float (&own)[kOwn], long row) const {
-        for (int i = 0; i < kOwn; ++i) own[i] = P::column(i) < width ? x[row * stride + P::column(i)] : 0.0f;
+    using P = Place<kWidth>;
+    const Shape& shape;
+    const void* matrix;
+    long start;
+    int columns;
+
+    HPCAI_TILE Head(const Shape& shape, const void* matrix, int columns, long begin, int column)
+        : shape(shape), matrix(matrix), start(begin * columns + column), columns(columns) {}
+
+    template <class T>
+    HPCAI_TILE T* row_of(int row) const { return static_cast<T*>(const_cast<void*>(matrix)) + start + long(row) * columns; }
+    template <class T>
+    HPCAI_TILE bool is_aligned() const { return shape.width % kPiece == 0 && phase<kPiece>(static_cast<const T*>(matrix)) == 0; }
+
+    // Four elements of a row, with zeros from column `width` on.
+    HPCAI_TILE void get_piece(float* own, int row, int column, int width) const {
+        if (shape.stored == kFloat) return load<kPiece>(own, row_of<float>(row), column, width, is_aligned<float>());
+        std::uint16_t bits[kPiece];
+        load<kPiece>(bits, row_of<std::uint16_t>(row), column, width, is_aligned<std::uint16_t>());
+        for (int k = 0; k < kPiece; ++k) own[k] = shape.stored == kBfloat ? to_f32(bf16{bits[k]}) : to_f32(fp16{bits[k]});
     }
-    template <class P>
-    HPCAI_TILE void put(const float (&own)[kOwn], long row) const {
-        for (int i = 0; i < kOwn; ++i)
-            if (P::column(i) < width) x[row * stride + P::column(i)] = own[i];
+    HPCAI_TILE void put_piece(const float* own, int row, int column) const {
+        if (shape.stored == kFloat) return store<kPiece>(row_of<float>(row), own, column, shape.width, is_aligned<float>());
+        std::uint16_t bits[kPiece];
+        for (int k = 0; k < kPiece; ++k) bits[k] = shape.stored == kBfloat ? from_f32<bf16>(own[k]).bits : from_f32<fp16>(own[k]).bits;
+        store<kPiece>(row_of<std::uint16_t>(row), bits, column, shape.width, is_aligned<std::uint16_t>());
     }
-    // All threads of a block bring rows `first` to `end` into shared memory.
-    template <int kWidth>
-    HPCAI_TILE void bring(float (&tile)[kTileRows][kWidth], long first, long end) const {
-        for (int i = threadIdx.x * 4; i < kTileRows * kWidth; i += kThreads * 4) {
-            const long row = first + i / kWidth;
-            load<4>(&tile[i / kWidth][i % kWidth], x + (row < end ? row : first) * stride, i % kWidth, row < end ? width : 0, aligned);
+    HPCAI_TILE void get(float (&own)[kOwn], int row) const {
+#pragma unroll
+        for (int i = 0; i < kOwn; i += kPiece) get_piece(own + i, row, P::column(i), shape.width);
+    }
+    HPCAI_TILE void put(const float (&own)[kOwn], int row) const {
+#pragma unroll
+        for (int i = 0; i < kOwn; i += kPiece) put_piece(own + i, row, P::column(i));
+    }
+    // All threads of a block bring rows from `first` on into shared memory, with zeros from row `end` on.
+    HPCAI_TILE void bring(float (&tile)[P::kTileRows][kWidth], int first, int end) const {
+#pragma unroll 2
+        for (int i = threadIdx.x * kPiece; i < P::kTileRows * kWidth; i += P::kThreads * kPiece) {
+            const int row = first + i / kWidth;
+            float own[kPiece];
+            get_piece(own, lesser(row, end - 1), i % kWidth, row < end ? shape.width : 0);
+            for (int k = 0; k < kPiece; ++k) tile[i / kWidth][i % kWidth + k] = own[k];
         }
+    }
+};
+
+// The heads of one sequence in x or dx, and in y or dy.
+template <int kWidth>
+struct Heads {
+    const Shape& shape;
+    long begin;
+    HPCAI_TILE Head<kWidth> query(const void* x, int head) const { return {shape, x, shape.columns, begin, shape.query_column(head)}; }
+    HPCAI_TILE Head<kWidth> key(const void* x, int kv_head) const {
+        return {shape, x, shape.columns, begin, shape.first_key + kv_head * shape.between_heads};
+    }
+    HPCAI_TILE Head<kWidth> value(const void* x, int kv_head) const {
+        return {shape, x, shape.columns, begin, shape.first_value + kv_head * shape.between_heads};
+    }
+    HPCAI_TILE Head<kWidth> output(const void* y, int head) const {
+        return {shape, y, shape.heads() * shape.width, begin, head * shape.width};
     }
 };
 
@@ -79,116 +171,126 @@ HPCAI_TILE void add(float (&own)[kOwn], float factor, const float* row) {
     for (int i = 0; i < kOwn; ++i) own[i] += factor * row[Place<kWidth>::column(i)];
 }
 
-HPCAI_TILE float exponential_of(float x) { return exponential<std::uint32_t>(x); }
-
 template <int kWidth>
-HPCAI_TILE void attend(float* y, float* norms, const float* x, Shape shape) {
+HPCAI_TILE void attend(void* y, float* norms, const void* x, const Shape& shape) {
     using P = Place<kWidth>;
-    alignas(16) __shared__ float keys[kTileRows][kWidth], values[kTileRows][kWidth];
-    const long width = shape.width, all = shape.heads * width;
-    for (long block = blockIdx.x; block < P::blocks(shape); block += gridDim.x) {
-        const P at(shape, block);
-        const bool real = at.row < shape.context;
-        const Head<const float> q(x, at.begin, 3 * all, at.head * width, width), k(x, at.begin, 3 * all, all + at.head * width, width),
-            v(x, at.begin, 3 * all, 2 * all + at.head * width, width);
-        const long end = at.first + P::kGroups < shape.context ? at.first + P::kGroups : shape.context;
-        float query[kOwn] = {}, out[kOwn] = {}, most = kFarBelow, sum = 0.0f;
-        if (real) q.template get<P>(query, at.row);
-        for (long first = 0; first < end; first += kTileRows) {
+    alignas(16) __shared__ float keys[P::kTileRows][kWidth], values[P::kTileRows][kWidth];
+    for (long block = blockIdx.x; block < P::blocks(shape, shape.heads()); block += gridDim.x) {
+        const P at(shape, shape.heads(), block);
+        const Heads<kWidth> heads{shape, at.begin};
+        const int kv_head = at.head / shape.group, first_seen = shape.first_seen(at.begin, at.row);
+        float query[kOwn], out[kOwn] = {}, most = kFarBelow, sum = 0.0f;
+        heads.query(x, at.head).get(query, at.row);
+        for (int first = shape.first_seen(at.begin, at.first); first < at.end; first += P::kTileRows) {
             __syncthreads();
-            k.bring(keys, first, end), v.bring(values, first, end);
+            heads.key(x, kv_head).bring(keys, first, at.end);
+            heads.value(x, kv_head).bring(values, first, at.end);
             __syncthreads();
 #pragma unroll 1
-            for (int j = 0; j < kTileRows; j += kAtOnce) {
-                float score[kAtOnce], top = most;
+            for (int j = 0; j < lesser(P::kTileRows, at.end - first); j += kAtOnce) {
+                const auto is_seen = [&](int i) { return first_seen <= first + j + i && first + j + i <= at.row; };
+                float score[kAtOnce], top = most, slope;
+#pragma unroll
+                for (int i = 0; i < kAtOnce; ++i) score[i] = product<kWidth>(query, keys[j + i]);
+#pragma unroll
                 for (int i = 0; i < kAtOnce; ++i) {
-                    score[i] = product<kWidth>(query, keys[j + i]) * shape.scale;
-                    if (first + j + i > at.row) score[i] = kFarBelow;
-                    top = score[i] > top ? score[i] : top;
+                    score[i] = shape.score(score[i], slope);
+                    top = is_seen(i) && score[i] > top ? score[i] : top;
                 }
                 const float before = exponential_of(most - top);
                 most = top, sum *= before;
                 for (int i = 0; i < kOwn; ++i) out[i] *= before;
+#pragma unroll
                 for (int i = 0; i < kAtOnce; ++i) {
-                    const float likely = first + j + i > at.row ? 0.0f : exponential_of(score[i] - top);
+                    const float likely = is_seen(i) ? exponential_of(score[i] - top) : 0.0f;
                     sum += likely;
                     add<kWidth>(out, likely, values[j + i]);
                 }
             }
         }
-        if (!real) continue;
+        if (!at.real) continue;
         for (int i = 0; i < kOwn; ++i) out[i] /= sum;
-        Head<float>(y, at.begin, all, at.head * width, width).template put<P>(out, at.row);
-        const long place = (at.begin / shape.context * shape.heads + at.head) * shape.context + at.row;
-        if (threadIdx.x % P::kLanes == 0) norms[place] = most + std::log(sum);
+        heads.output(y, at.head).put(out, at.row);
+        if (threadIdx.x % P::kLanes == 0) norms[at.norms_of(shape, at.head) + at.row] = most + std::log(sum);
     }
 }
 
 // The gradient of a score: its probability times how much its value's gradient is above the row's mean.
 template <int kWidth>
-HPCAI_TILE void attend_queries(float* dx, float* along, const float* dy, const float* y, const float* norms, const float* x, Shape shape) {
+HPCAI_TILE void attend_queries(void* dx, float* along, const void* dy, const void* y, const float* norms, const void* x,
+                               const Shape& shape) {
     using P = Place<kWidth>;
-    alignas(16) __shared__ float keys[kTileRows][kWidth], values[kTileRows][kWidth];
-    const long width = shape.width, all = shape.heads * width;
-    for (long block = blockIdx.x; block < P::blocks(shape); block += gridDim.x) {
-        const P at(shape, block);
-        const bool real = at.row < shape.context;
-        const Head<const float> q(x, at.begin, 3 * all, at.head * width, width), k(x, at.begin, 3 * all, all + at.head * width, width),
-            v(x, at.begin, 3 * all, 2 * all + at.head * width, width), dout(dy, at.begin, all, at.head * width, width),
-            out(y, at.begin, all, at.head * width, width);
-        const long end = at.first + P::kGroups < shape.context ? at.first + P::kGroups : shape.context;
-        const long place = (at.begin / shape.context * shape.heads + at.head) * shape.context + at.row;
-        float query[kOwn] = {}, slope[kOwn] = {}, own[kOwn] = {}, mean = 0.0f;
-        if (real) q.template get<P>(query, at.row), dout.template get<P>(slope, at.row), out.template get<P>(own, at.row);
-        for (int i = 0; i < kOwn; ++i) mean += slope[i] * own[i], own[i] = 0.0f;
+    alignas(16) __shared__ float keys[P::kTileRows][kWidth], values[P::kTileRows][kWidth];
+    for (long block = blockIdx.x; block < P::blocks(shape, shape.heads()); block += gridDim.x) {
+        const P at(shape, shape.heads(), block);
+        const Heads<kWidth> heads{shape, at.begin};
+        const int kv_head = at.head / shape.group, first_seen = shape.first_seen(at.begin, at.row);
+        const long place = at.norms_of(shape, at.head) + at.row;
+        const float norm = norms[place];
+        float query[kOwn], dout[kOwn], out[kOwn], dquery[kOwn] = {}, mean = 0.0f;
+        heads.query(x, at.head).get(query, at.row);
+        heads.output(dy, at.head).get(dout, at.row);
+        heads.output(y, at.head).get(out, at.row);
+        for (int i = 0; i < kOwn; ++i) mean += dout[i] * out[i];
         mean = P::together(mean);
-        const float norm = real ? norms[place] : 0.0f;
-        for (long first = 0; first < end; first += kTileRows) {
+        for (int first = shape.first_seen(at.begin, at.first); first < at.end; first += P::kTileRows) {
             __syncthreads();
-            k.bring(keys, first, end), v.bring(values, first, end);
+            heads.key(x, kv_head).bring(keys, first, at.end);
+            heads.value(x, kv_head).bring(values, first, at.end);
             __syncthreads();
-#pragma unroll 4
-            for (int j = 0; j < kTileRows; ++j) {
-                const float score = product<kWidth>(query, keys[j]) * shape.scale, gain = product<kWidth>(slope, values[j]);
-                if (first + j <= at.row) add<kWidth>(own, exponential_of(score - norm) * (gain - mean) * shape.scale, keys[j]);
+#pragma unroll 2
+            for (int j = 0; j < lesser(P::kTileRows, at.end - first); ++j) {
+                float slope;
+                const float gain = product<kWidth>(dout, values[j]), score = shape.score(product<kWidth>(query, keys[j]), slope);
+                if (first + j < first_seen || first + j > at.row) continue;
+                add<kWidth>(dquery, exponential_of(score - norm) * (gain - mean) * slope, keys[j]);
             }
         }
-        if (!real) continue;
-        Head<float>(dx, at.begin, 3 * all, at.head * width, width).template put<P>(own, at.row);
+        if (!at.real) continue;
+        heads.query(dx, at.head).put(dquery, at.row);
         if (threadIdx.x % P::kLanes == 0) along[place] = mean;
     }
 }
 
+// A key's gradient is the sum over the query heads of its group, which one group of lanes adds in their order.
 template <int kWidth>
-HPCAI_TILE void attend_keys(float* dx, const float* dy, const float* along, const float* norms, const float* x, Shape shape) {
+HPCAI_TILE void attend_keys(void* dx, const void* dy, const float* along, const float* norms, const void* x, const Shape& shape) {
     using P = Place<kWidth>;
-    alignas(16) __shared__ float queries[kTileRows][kWidth], slopes[kTileRows][kWidth];
-    const long width = shape.width, all = shape.heads * width;
-    for (long block = blockIdx.x; block < P::blocks(shape); block += gridDim.x) {
-        const P at(shape, block);
-        const bool real = at.row < shape.context;
-        const Head<const float> q(x, at.begin, 3 * all, at.head * width, width), k(x, at.begin, 3 * all, all + at.head * width, width),
-            v(x, at.begin, 3 * all, 2 * all + at.head * width, width), dout(dy, at.begin, all, at.head * width, width);
-        const long rows = (at.begin / shape.context * shape.heads + at.head) * shape.context;
-        float key[kOwn] = {}, value[kOwn] = {}, dkey[kOwn] = {}, dvalue[kOwn] = {};
-        if (real) k.template get<P>(key, at.row), v.template get<P>(value, at.row);
-        for (long first = at.first / kTileRows * kTileRows; first < shape.context; first += kTileRows) {
-            __syncthreads();
-            q.bring(queries, first, shape.context), dout.bring(slopes, first, shape.context);
-            __syncthreads();
-#pragma unroll 4
-            for (int j = 0; j < kTileRows; ++j) {
-                const float score = product<kWidth>(key, queries[j]) * shape.scale, gain = product<kWidth>(value, slopes[j]);
-                const long row = first + j;
-                if (row < at.row || row >= shape.context) continue;
-                const float likely = exponential_of(score - norms[rows + row]);
-                add<kWidth>(dvalue, likely, slopes[j]);
-                add<kWidth>(dkey, likely * (gain - along[rows + row]) * shape.scale, queries[j]);
+    alignas(16) __shared__ float queries[P::kTileRows][kWidth], douts[P::kTileRows][kWidth];
+    __shared__ float tile_norms[P::kTileRows], means[P::kTileRows];
+    for (long block = blockIdx.x; block < P::blocks(shape, shape.kv_heads); block += gridDim.x) {
+        const P at(shape, shape.kv_heads, block);
+        const Heads<kWidth> heads{shape, at.begin};
+        const int stop = shape.stop_seeing(at.begin, at.row), end = shape.stop_seeing(at.begin, at.end - 1);
+        float key[kOwn], value[kOwn], dkey[kOwn] = {}, dvalue[kOwn] = {};
+        heads.key(x, at.head).get(key, at.row);
+        heads.value(x, at.head).get(value, at.row);
+        for (int head = at.head * shape.group; head < (at.head + 1) * shape.group; ++head) {
+            for (int first = at.first; first < end; first += P::kTileRows) {
+                const int count = lesser(P::kTileRows, end - first);
+                __syncthreads();
+                heads.query(x, head).bring(queries, first, end);
+                heads.output(dy, head).bring(douts, first, end);
+                if (int(threadIdx.x) < count) {
+                    const long place = at.norms_of(shape, head) + first + threadIdx.x;
+                    tile_norms[threadIdx.x] = norms[place];
+                    means[threadIdx.x] = along[place];
+                }
+                __syncthreads();
+#pragma unroll 2
+                for (int j = 0; j < count; ++j) {
+                    float slope;
+                    const float gain = product<kWidth>(value, douts[j]), score = shape.score(product<kWidth>(key, queries[j]), slope);
+                    if (first + j < at.row || first + j >= stop) continue;
+                    const float likely = exponential_of(score - tile_norms[j]);
+                    add<kWidth>(dvalue, likely, douts[j]);
+                    add<kWidth>(dkey, likely * (gain - means[j]) * slope, queries[j]);
+                }
             }
         }
-        if (!real) continue;
-        Head<float>(dx, at.begin, 3 * all, all + at.head * width, width).template put<P>(dkey, at.row);
-        Head<float>(dx, at.begin, 3 * all, 2 * all + at.head * width, width).template put<P>(dvalue, at.row);
+        if (!at.real) continue;
+        heads.key(dx, at.head).put(dkey, at.row);
+        heads.value(dx, at.head).put(dvalue, at.row);
     }
 }
 
@@ -196,19 +298,22 @@ HPCAI_TILE void attend_keys(float* dx, const float* dy, const float* along, cons
 
 using namespace hpcai;
 
-#define SHAPE long sequences, long context, long heads, long width, float scale
-#define ATTENTION(WIDTH)                                                                                                        \
-    extern "C" __global__ void __launch_bounds__(128) attention_##WIDTH(float* y, float* norms, const float* x, SHAPE) {       \
-        attend<WIDTH>(y, norms, x, {sequences, context, heads, width, scale});                                                  \
-    }                                                                                                                           \
-    extern "C" __global__ void __launch_bounds__(128) attention_queries_##WIDTH(                                               \
-        float* dx, float* along, const float* dy, const float* y, const float* norms, const float* x, SHAPE) {                  \
-        attend_queries<WIDTH>(dx, along, dy, y, norms, x, {sequences, context, heads, width, scale});                           \
-    }                                                                                                                           \
-    extern "C" __global__ void __launch_bounds__(128) attention_keys_##WIDTH(                                                  \
-        float* dx, const float* dy, const float* along, const float* norms, const float* x, SHAPE) {                            \
-        attend_keys<WIDTH>(dx, dy, along, norms, x, {sequences, context, heads, width, scale});                                 \
+#define SHAPE                                                                                                             \
+    const int* spans, int sequences, int context, int kv_heads, int group, int width, int columns, int between_heads,    \
+        int first_key, int first_value, int window, float scale, float cap, int stored
+#define AS_SHAPE \
+    Shape{spans, sequences, context, kv_heads, group, width, columns, between_heads, first_key, first_value, window, scale, cap, stored}
+#define KERNEL(WIDTH) extern "C" __global__ void __launch_bounds__(Place<WIDTH>::kThreads, kResidentThreads / Place<WIDTH>::kThreads)
+#define ATTENTION(WIDTH)                                                                                                  \
+    KERNEL(WIDTH) attention_##WIDTH(void* y, float* norms, const void* x, SHAPE) { attend<WIDTH>(y, norms, x, AS_SHAPE); } \
+    KERNEL(WIDTH) attention_queries_##WIDTH(                                                                              \
+        void* dx, float* along, const void* dy, const void* y, const float* norms, const void* x, SHAPE) {                \
+        attend_queries<WIDTH>(dx, along, dy, y, norms, x, AS_SHAPE);                                                      \
+    }                                                                                                                     \
+    KERNEL(WIDTH) attention_keys_##WIDTH(void* dx, const void* dy, const float* along, const float* norms, const void* x, SHAPE) { \
+        attend_keys<WIDTH>(dx, dy, along, norms, x, AS_SHAPE);                                                            \
     }
 ATTENTION(32)
 ATTENTION(64)
 ATTENTION(128)
+ATTENTION(256)

@@ -90,20 +90,3 @@ def test_embeddings_and_dropout_have_the_same_bits(xp, shape):
         written = [0] if places is None else [0, 1]
         assert_same(xp, ops.embed_gradients_into, [table, places, y, tokens, 3], written, exact=True)
     assert_same(xp, ops.dropout_into, [y * 0, y, 2**63 + 5, 2**40 + 3, 0.3], [0], exact=True)
-
-
-@pytest.mark.parametrize(
-    ("context", "heads", "width"), [(1, 1, 1), (5, 2, 3), (33, 1, 16), (40, 2, 24), (70, 1, 64), (9, 1, 100)]
-)
-def test_attention(xp, context, heads, width):
-    sequences, all_ = 2, heads * width
-    x, dy = normal(sequences * context, 3 * all_), normal(sequences * context, all_, seed=1)
-    y, norms = np.empty_like(dy), np.empty((sequences, heads, context), np.float32)
-    assert_same(xp, ops.attention_into, [y, norms, x, heads], [0, 1])
-    ops.attention_into(y, norms, x, heads)
-    assert_same(xp, ops.attention_backward_into, [x * 0, dy, y, norms, x, heads], [0])
-
-
-def test_heads_wider_than_the_kernels_go_by_products(xp):
-    x, y, norms = normal(3, 3 * 130), normal(3, 130), normal(1, 1, 3)
-    assert_same(xp, ops.attention_into, [y, norms, x, 1], [0, 1])

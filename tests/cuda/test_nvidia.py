@@ -28,6 +28,7 @@ WIDE = {
     "codecs.cu": {f"encode_{form}": (4, 2) for form in FORMATS} | {f"add_{form}": (2, 2) for form in FORMATS},
     "integers.cu": {"block_tops": (4, 2), "encode_u8": (2, 2), "decode_u8": (0, 2)},
     "optimizers.cu": {"adam": (4, 3), "sum_of_squares_f32": (1, 0)},
+    "llama.cu": {"gate_f32": (2, 1), "gate_backward_f32": (3, 2), "rotate_f32": (4, 2), "soft_cap_bf16": (1, 2)},
     "select.cu": {"find_largest": (2, 1), "count_chosen": (4, 0)},
     "rows.cu": {"layer_norm_f32": (2, 1), "bias_gelu_f32": (2, 2), "add_bf16": (2, 1), "gelu_f16": (1, 1)},
 }
@@ -48,15 +49,15 @@ def test_each_kernel_compiles_for_each_architecture_and_spills_nothing(file):
 @pytest.mark.skipif(nvidia.nvrtc_library(volta=True) is None, reason="nvidia-cuda-nvrtc-cu12 is not installed")
 @pytest.mark.parametrize("file", FILES)
 def test_each_kernel_compiles_for_volta(file):
-    assert_compiles(file, (70,), spill_bytes=16 if file == "attention.cu" else 0)
+    assert_compiles(file, (70,))
 
 
-def assert_compiles(file: str, architectures: tuple[int, ...], spill_bytes: int = 0) -> None:
+def assert_compiles(file: str, architectures: tuple[int, ...]) -> None:
     build = nvidia.made(file, architectures)
     assert build.ptx
     assert any("redux.sync" in ptx for ptx in build.ptx.values()) == (architectures[0] >= 80)
     for architecture in architectures:
-        assert {name: spilled for name, spilled in build.spilled[architecture].items() if spilled > spill_bytes} == {}
+        assert {name: spilled for name, spilled in build.spilled[architecture].items() if spilled} == {}
         assert build.spilled[architecture].keys() == build.ptx.keys()
     for name, expected in WIDE.get(file, {}).items():
         actual = nvidia.wide(build.ptx[name])

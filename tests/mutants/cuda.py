@@ -28,6 +28,7 @@ PIECES, WARP, ROWS = "cuda/pieces.hpp", "cuda/warp.hpp", "cuda/rows.hpp"
 FOLD, CODECS, INTEGERS, OF_ROWS = "cuda/fold.cu", "cuda/codecs.cu", "cuda/integers.cu", "cuda/rows.cu"
 OPTIMIZERS, SEQUENCE, SELECT = "cuda/optimizers.cu", "cuda/sequence.cu", "cuda/select.cu"
 ATTENTION, ORTHONORMAL = "cuda/attention.cu", "cuda/orthonormal.cu"
+LLAMA = "cuda/llama.cu"
 
 TESTS = {
     PIECES: ["test_fold.py"],
@@ -40,12 +41,18 @@ TESTS = {
     OPTIMIZERS: ["test_layers.py", "-k", "optimizers or squares"],
     SEQUENCE: ["test_layers.py", "-k", "embeddings"],
     SELECT: ["test_select.py"],
-    ATTENTION: ["test_layers.py", "-k", "attention"],
+    ATTENTION: ["test_language.py", "-k", "attention"],
+    LLAMA: ["test_language.py", "-k", "not attention"],
     ORTHONORMAL: ["test_orthonormal.py"],
 }
 """The tests of each file, with pytest's options."""
 
 BY_HAND = (
+    Fault(ATTENTION, "query - window + 1", "query - window", "a window is one key too long"),
+    Fault(ATTENTION, "shape.stop_seeing(at.begin, at.end - 1)", "shape.stop_seeing(at.begin, at.first)", "skips tiles that see a key"),
+    Fault(ATTENTION, "slope *= 1.0f - tanh * tanh;", "", "the gradient passes a cap unchanged"),
+    Fault(LLAMA, "? place - start : 0", "? place : 0", "positions go on in the next sequence"),
+    Fault(LLAMA, "at >= 0 && start == 0", "at >= 0", "a sequence starts after the window's first end"),
     Fault(PIECES, "const long step = long(gridDim.x) * blockDim.x * V;", "const long step = long(gridDim.x) * blockDim.x;",
           "several threads take the same elements"),
     Fault(PIECES, "if (within(at + j, n)) x[at + j] = own[j];", "if (at + j >= 0) x[at + j] = own[j];", "writes behind the end"),

@@ -54,6 +54,8 @@ SAMPLES = {
     "taken": i(0),
 }
 SPARSE = {("cells", "first dim long"), ("rows", "first dim long")}
+SPANS = i(0, 2, 0, 2, 2, 3, 0, 3, 0, 3, 0, 3, dtype=np.int32).reshape(6, 2)
+HEAD_NORM = {"inverse": f(3, 2, 4), "x": f(3, 2, 4, 5)}
 
 CASES = {
     "fold_into": ({"acc": f(9), "x": f(9)}, ("sum",), set()),
@@ -270,6 +272,25 @@ CASES = {
     ),
     "attention_into": ({"y": f(6, 4), "norms": f(2, 2, 3), "x": f(6, 12)}, (2,), set()),
     "attention_backward_into": ({"dx": f(6, 12), "dy": f(6, 4), "y": f(6, 4), "norms": f(2, 2, 3), "x": f(6, 12)}, (2,), set()),
+    "attention_into packed": ({"y": f(6, 4), "norms": f(2, 2, 3), "x": f(6, 12), "spans": SPANS}, (2,), set()),
+    "gqa_into": ({"y": f(6, 16), "norms": f(2, 4, 3), "x": f(6, 2, 4, 4), "spans": SPANS}, (2, 1.5), set()),
+    "gqa_backward_into": (
+        {"dx": f(6, 2, 4, 4), "dy": f(6, 16), "y": f(6, 16), "norms": f(2, 4, 3), "x": f(6, 2, 4, 4), "spans": SPANS},
+        (2, 1.5),
+        set(),
+    ),
+    "spans_into": ({"spans": SPANS, "target": i(5, -2, 5, -1, 5, -2).reshape(2, 3)}, (), set()),
+    "rotate_into": ({"y": f(6, 2, 4, 4), "x": f(6, 2, 4, 4), "cos": f(3, 2), "sin": f(3, 2), "spans": SPANS}, (0.5, True), set()),
+    "head_norm_into": ({"y": f(3, 2, 4, 5), **HEAD_NORM, "query": f(5), "key": f(5)}, (1.0, 1e-5), set()),
+    "head_norm_backward_into": (
+        {"dx": f(3, 2, 4, 5), "dy": f(3, 2, 4, 5), **HEAD_NORM, "query": f(5), "key": f(5)},
+        (1.0,),
+        set(),
+    ),
+    "head_norm_gradients_into": ({"dquery": f(5), "dkey": f(5), "dy": f(3, 2, 4, 5), **HEAD_NORM}, (), set()),
+    "scale_into": ({"y": f(3, 4), "x": f(3, 4)}, (0.3,), set()),
+    "soft_cap_into": ({"y": f(3, 4), "tanh": f(3, 4), "x": f(3, 4)}, (2.0,), set()),
+    "soft_cap_backward_into": ({"dx": f(3, 4), "dy": f(3, 4), "tanh": f(3, 4)}, (), set()),
     "encode_blocks_into": ({"scales": f(2), "packed": u8(257), "x": f(257), "memory": f(257)}, {"form": "int8"}, set()),
     "decode_blocks_into": ({"out": f(257), "scales": f(2), "packed": u8(129)}, ("int4",), {("out", "first dim long")}),
     "add_blocks_into": ({"acc": f(257), "scales": f(2), "packed": u8(33)}, ("sign",), {("acc", "first dim long")}),

@@ -5,7 +5,6 @@ the references.
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import sqrt
 from typing import Any
 
 import numpy as np
@@ -306,40 +305,3 @@ def dropout_into(y: Array, x: Array, key: int, first: int, rate: float) -> Array
     numbers = np.uint64(key), np.uint64(first), np.uint64(round(rate * 2**32)), np.float32(1 / (1 - rate))
     launch(y, "sequence.cu", typed("dropout", x), _pieces(x), y, x, x.size, *numbers)
     return y
-
-
-# attention.cu
-
-
-@f32_kernel
-def attention_into(y: Array, norms: Array, x: Array, heads: int) -> Array:  # noqa: D103
-    if y.shape[1] > WIDTHS[-1] * heads:
-        return rows.attention_into(y, norms, x, heads)
-    if y.size:
-        _attend("attention", norms, heads, y, y, norms, x)
-    return y
-
-
-@f32_kernel
-def attention_backward_into(dx: Array, dy: Array, y: Array, norms: Array, x: Array, heads: int) -> Array:  # noqa: D103
-    if y.shape[1] > WIDTHS[-1] * heads:
-        return rows.attention_backward_into(dx, dy, y, norms, x, heads)
-    if dx.size:
-        along = namespace(x).empty_like(norms)
-        _attend("attention_queries", norms, heads, y, dx, along, dy, y, norms, x)
-        _attend("attention_keys", norms, heads, y, dx, dy, along, norms, x)
-    return dx
-
-
-def _attend(name: str, norms: Array, heads: int, y: Array, *arrays: Array) -> None:
-    """Launch the narrowest attention kernel that holds a head. Blocks have 128 threads with 16 elements each."""
-    sequences, _, context = norms.shape
-    width = y.shape[1] // heads
-    kernel_width = next(size for size in WIDTHS if width <= size)
-    groups = -(-context // (128 * 16 // kernel_width)) * sequences * heads
-    shape = sequences, context, int(heads), width, np.float32(1 / sqrt(width))
-    launch(y, "attention.cu", f"{name}_{kernel_width}", 128 * groups, *arrays, *shape, block=128)
-
-
-WIDTHS = 32, 64, 128
-"""The head widths that have kernels; narrower heads are padded."""

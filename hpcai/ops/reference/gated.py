@@ -1,10 +1,14 @@
-"""References of the operations in gated.py: gates and rotary positions."""
+"""References of the operations of Llama-type models in gated.py and attention.py."""
 
 from __future__ import annotations
 
 from math import pi, sqrt
 
+import numpy as np
+
+from hpcai.core.packing import END
 from hpcai.core.xp import namespace
+from hpcai.ops.reference.rows import masked, positions_of
 
 GELU = 2 * sqrt(2 / pi), 2 * sqrt(2 / pi) * 0.044715
 """(a, b) for which x sigmoid(a x + b x**3) is GELU's approximation by tanh."""
@@ -34,9 +38,9 @@ def gate_backward_into(dx, dy, x, gelu=False):
     return dx
 
 
-def _rotated(x, cos, sin):
+def _rotated(x, cos, sin, spans=None):
     """Return x (rows, kv_heads, any, d), with element i and element i + half of each head rotated by angle i."""
-    half, which = cos.shape[1], namespace(x).arange(len(x)) % len(cos)
+    half, which = cos.shape[1], positions_of(x, len(cos), spans)
     y, cos, sin = x.copy(), cos[which, None, None], sin[which, None, None]
     y[..., :half] = x[..., :half] * cos - x[..., half : 2 * half] * sin
     y[..., half : 2 * half] = x[..., half : 2 * half] * cos + x[..., :half] * sin
@@ -58,4 +62,136 @@ def rotary_backward_into(dx, dy, cos, sin, scale=1.0):
     dx[:, :, :-2] = _rotated(dy[:, 0] * scale, cos, -sin)
     dx[:, :, -2:-1] = _rotated(dy[:, 1].sum(2, keepdims=True), cos, -sin)
     dx[:, :, -1] = dy[:, 2].sum(2)
+    return dx
+
+
+def rotate_into(y, x, cos, sin, spans=None, scale=1.0, back=False):
+    """y = x with rotated queries times `scale`, and rotated keys."""
+    turned = _rotated(x[:, :, :-1], cos, -sin if back else sin, spans)
+    y[:, :, :-2] = turned[:, :, :-1] * scale
+    y[:, :, -2] = turned[:, :, -1]
+    y[:, :, -1] = x[:, :, -1]
+    return y
+
+
+def _head_weights(query, key, offset, members):
+    """Return the factors of the queries and the key of a group, (members - 1, d)."""
+    return namespace(key).stack([query] * (members - 2) + [key]) + offset
+
+
+def head_norm_into(y, inverse, x, query, key, offset, epsilon):
+    """y = x with the RMSNorm of each query and key; inverse = 1 / the root mean square of each head."""
+    inverse[...] = 1 / namespace(x).sqrt((x * x).mean(3) + epsilon)
+    y[:, :, :-1] = (x * inverse[..., None])[:, :, :-1] * _head_weights(query, key, offset, x.shape[2])
+    y[:, :, -1] = x[:, :, -1]
+    return y
+
+
+def head_norm_backward_into(dx, dy, x, inverse, query, key, offset):
+    """dx = the gradient of head_norm_into's input."""
+    factor = inverse[:, :, :-1, None]
+    normal = x[:, :, :-1] * factor
+    slope = dy[:, :, :-1] * _head_weights(query, key, offset, x.shape[2])
+    dx[:, :, :-1] = (slope - normal * (slope * normal).mean(3, keepdims=True)) * factor
+    dx[:, :, -1] = dy[:, :, -1]
+    return dx
+
+
+def head_norm_gradients_into(dquery, dkey, dy, x, inverse):
+    """Write the gradients of the weights of queries and of keys."""
+    terms = (dy * x * inverse[..., None]).sum((0, 1))
+    dquery[...] = terms[:-2].sum(0)
+    dkey[...] = terms[-2]
+
+
+def scale_into(y, x, factor):
+    """y = factor * x."""
+    return namespace(x).multiply(x, factor, out=y)
+
+
+def soft_cap_into(y, tanh, x, cap):
+    """tanh = tanh(x / cap); y = cap * tanh."""
+    xp = namespace(x)
+    xp.tanh(xp.divide(x, cap, out=tanh), out=tanh)
+    return xp.multiply(cap, tanh, out=y)
+
+
+def soft_cap_backward_into(dx, dy, tanh):
+    """dx = the gradient of soft_cap_into's input."""
+    return namespace(dy).multiply(dy, 1 - tanh * tanh, out=dx)
+
+
+def spans_into(spans, target):
+    """spans = the positions at which the sequence of each row starts and stops. For numpy only."""
+    context = target.shape[1]
+    after = np.arange(1, context + 1)
+    by_window = spans.reshape(len(target), context, 2)
+    by_window[:, 0, 0] = 0
+    by_window[:, 1:, 0] = np.maximum.accumulate(np.where(target == END, after, 0), 1)[:, :-1]
+    by_window[:, ::-1, 1] = np.minimum.accumulate(np.where(target == END, after, context)[:, ::-1], 1)
+    return spans
+
+
+def _by_sequence(x, context):
+    """Return a view of (rows, kv_heads, any, d) as (sequences, kv_heads, any, context, d)."""
+    return x.reshape(len(x) // context, context, *x.shape[1:]).transpose(0, 2, 3, 1, 4)
+
+
+def _members(x, context):
+    """Return views of the queries, keys and values of x, as `_by_sequence` gives them."""
+    heads = _by_sequence(x, context)
+    return heads[:, :, :-2], heads[:, :, -2:-1], heads[:, :, -1:]
+
+
+def _inputs(x, context):
+    """Return `_members`, with a key and a value for each query."""
+    q, k, v = _members(x, context)
+    return q, k.repeat(q.shape[2], 2), v.repeat(q.shape[2], 2)
+
+
+def _outputs(y, x, context):
+    """Return a view of attention's output in the shape of the queries of x."""
+    return _by_sequence(y.reshape(len(x), x.shape[1], x.shape[2] - 2, x.shape[3]), context)
+
+
+def _scores(q, k, spans, window, cap):
+    """Return the scores, (sequences, kv_heads, group, queries, keys), and their derivative by q k^T."""
+    slope = 1 / sqrt(q.shape[4])
+    scores = q @ k.swapaxes(3, 4) * slope
+    if cap:
+        tanh = namespace(q).tanh(scores / cap)
+        scores, slope = cap * tanh, (1 - tanh * tanh) * slope
+    by_head = scores.reshape(len(q), -1, *scores.shape[3:])
+    return masked(by_head, spans, window).reshape(scores.shape), slope
+
+
+def gqa_into(y, norms, x, spans=None, window=0, cap=0.0):
+    """y = causal grouped-query attention; norms = the log-sum-exp of each query's scores."""
+    if not x.size:
+        return y
+    xp, context = namespace(x), norms.shape[2]
+    q, k, v = _inputs(x, context)
+    scores, _ = _scores(q, k, spans, window, cap)
+    top = scores.max(4, keepdims=True)
+    norm = top + xp.log(xp.exp(scores - top).sum(4, keepdims=True))
+    norms[...] = norm.reshape(norms.shape)
+    _outputs(y, x, context)[...] = xp.exp(scores - norm) @ v
+    return y
+
+
+def gqa_backward_into(dx, dy, y, norms, x, spans=None, window=0, cap=0.0):
+    """dx = the gradient of x, from dy = the gradient of y and the arguments of gqa_into."""
+    if not x.size:
+        return dx
+    context = norms.shape[2]
+    q, k, v = _inputs(x, context)
+    dq, dk, dv = _members(dx, context)
+    scores, slope = _scores(q, k, spans, window, cap)
+    p = namespace(x).exp(scores - norms.reshape(*q.shape[:4], 1))
+    dout = _outputs(dy, x, context)
+    along = (dout * _outputs(y, x, context)).sum(4, keepdims=True)
+    dscores = p * (dout @ v.swapaxes(3, 4) - along) * slope
+    dq[...] = dscores @ k
+    dk[...] = (dscores.swapaxes(3, 4) @ q).sum(2, keepdims=True)
+    dv[...] = (p.swapaxes(3, 4) @ dout).sum(2, keepdims=True)
     return dx

@@ -98,26 +98,26 @@ def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
 # Attention, with the whole matrix of probabilities.
 
 
-def attention_into(y, norms, x, heads):
+def attention_into(y, norms, x, heads, spans=None):
     """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its own position."""
     if not x.size:
         return y
     xp, context = namespace(x), norms.shape[2]
     q, k, v = _parts(x, heads, context)
-    scores = _scores(q, k)
+    scores = _scores(q, k, spans)
     top = scores.max(3)
     norms[...] = top + xp.log(xp.exp(scores - top[..., None]).sum(3))
     _by_head(y, heads, context)[...] = xp.matmul(xp.exp(scores - norms[..., None]), v)
     return y
 
 
-def attention_backward_into(dx, dy, y, norms, x, heads):
+def attention_backward_into(dx, dy, y, norms, x, heads, spans=None):
     """dx = the gradient of x, from dy = the gradient of y and the arrays of attention_into."""
     if not x.size:
         return dx
     xp, context = namespace(x), norms.shape[2]
     (q, k, v), (dq, dk, dv) = _parts(x, heads, context), _parts(dx, heads, context)
-    p, by_head = xp.exp(_scores(q, k) - norms[..., None]), _by_head(dy, heads, context)
+    p, by_head = xp.exp(_scores(q, k, spans) - norms[..., None]), _by_head(dy, heads, context)
     dv[...] = xp.matmul(p.swapaxes(2, 3), by_head)
     along = (by_head * _by_head(y, heads, context)).sum(3, keepdims=True)
     ds = p * (xp.matmul(by_head, v.swapaxes(2, 3)) - along) / sqrt(q.shape[-1])
@@ -135,11 +135,26 @@ def _by_head(y, heads, context):
     return y.reshape(len(y) // context, context, heads, -1).transpose(0, 2, 1, 3)
 
 
-def _scores(q, k):
-    xp, context = namespace(q), q.shape[2]
-    scores = xp.matmul(q, k.swapaxes(2, 3)) / sqrt(q.shape[-1])
+def _scores(q, k, spans):
+    return masked(namespace(q).matmul(q, k.swapaxes(2, 3)) / sqrt(q.shape[-1]), spans)
+
+
+def positions_of(x, context, spans=None):
+    """Return the position of each row of x in its sequence."""
+    in_window = namespace(x).arange(len(x)) % context
+    return in_window if spans is None else in_window - spans[:, 0]
+
+
+def masked(scores, spans=None, window=0):
+    """Return scores (sequences, heads, queries, keys) with -inf where a query does not see a key."""
+    xp, context = namespace(scores), scores.shape[3]
     position = xp.arange(context)
-    return xp.where(position > position[:, None], -np.inf, scores)
+    is_hidden = position > position[:, None]
+    if window:
+        is_hidden = is_hidden | (position <= position[:, None] - window)
+    if spans is not None:
+        is_hidden = is_hidden | (position < spans[:, 0].reshape(-1, 1, context, 1))
+    return xp.where(is_hidden, -np.inf, scores)
 
 
 # Embeddings, dropout and cross-entropy.

@@ -24,6 +24,8 @@ LOOSE = {
     "sum_of",
     "norm",
     "attention",
+    "gqa",
+    "soft_cap",
     "exponentials",
     "column",
     "multiply",
