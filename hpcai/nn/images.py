@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from hpcai import ops
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, accumulation_dtype
 from hpcai.errors import UsageError
-from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, image_channels, lazy, require_sizes
+from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, image_channels, lazy, require_sizes, supports_16_bits
 
 MAX_GROUPS, MIN_GROUP_CHANNELS = 8, 4
 """By default a norm has as many groups as these limits allow."""
@@ -28,16 +28,14 @@ def group_norm(name: str, channels: int | None = None, groups: int | None = None
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        mean, inverse = buffer((len(x), channels), x), buffer((len(x), channels), x)
+        mean = buffer((len(x), channels), x, accumulation_dtype(x.dtype))
+        inverse = buffer(mean.shape, mean)
         cache["x"], cache["mean"], cache["inverse"] = x, mean, inverse
         return ops.group_norm_into(buffer(x.shape, x), mean, inverse, x, params["weight"], params["bias"], groups)
 
     @dims(4)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        dweights, dbiases = buffer((len(dy), channels), dy), buffer((len(dy), channels), dy)
-        ops.group_norm_gradients_into(dweights, dbiases, dy, cache["x"], cache["mean"], cache["inverse"])
-        ops.column_sums_into(grads["weight"], dweights)
-        ops.column_sums_into(grads["bias"], dbiases)
+        ops.group_norm_summed_gradients_into(grads["weight"], grads["bias"], dy, cache["x"], cache["mean"], cache["inverse"])
 
     @dims(4)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
@@ -45,7 +43,7 @@ def group_norm(name: str, channels: int | None = None, groups: int | None = None
         return ops.group_norm_backward_into(dx, dy, cache["x"], cache["mean"], cache["inverse"], params["weight"], groups)
 
     shapes = {"weight": Parameter((channels,), 1.0, "constant"), "bias": Parameter((channels,), 0.0, "constant")}
-    return Layer(name, shapes, forward, backward, gradients, kind="group_norm", settings={"groups": groups})
+    return supports_16_bits(Layer(name, shapes, forward, backward, gradients, kind="group_norm", settings={"groups": groups}))
 
 
 def avg_pool(name: str = "avg_pool", size: int = 2) -> Layer:
@@ -61,7 +59,7 @@ def avg_pool(name: str = "avg_pool", size: int = 2) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.avg_pool_backward_into(buffer(cache["input"], dy), dy, size, size)
 
-    return Layer(name, {}, forward, backward, kind="avg_pool", settings={"size": size})
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="avg_pool", settings={"size": size}))
 
 
 def global_avg_pool(name: str = "global_avg_pool") -> Layer:
@@ -76,4 +74,4 @@ def global_avg_pool(name: str = "global_avg_pool") -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.avg_pool_backward_into(buffer(cache["input"], dy), dy[:, None, None], *cache["input"][1:3])
 
-    return Layer(name, {}, forward, backward, kind="global_avg_pool")
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="global_avg_pool"))

@@ -305,7 +305,7 @@ def channels_last(name: str, shape: tuple[int, int, int]) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return namespace(dy).ascontiguousarray(dy.transpose(0, 3, 1, 2)).reshape(cache["shape"])
 
-    return Layer(name, {}, forward, backward, kind="channels_last", settings={"shape": shape})
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="channels_last", settings={"shape": shape}))
 
 
 def flatten(shape: tuple[int, ...] | None = None) -> Layer:
@@ -381,7 +381,7 @@ def conv2d(
     shapes = {"weight": Parameter((fan_in, outputs), bound), "bias": Parameter((outputs,), bound)}
     settings = {"kernel": kernel, "pad": pad, "stride": stride} | ({"groups": groups} if groups > 1 else {})
     FUSABLE.update((forward, backward, gradients))
-    return Layer(name, shapes, forward, backward, gradients, matrix="weight", kind="conv2d", settings=settings)
+    return supports_16_bits(Layer(name, shapes, forward, backward, gradients, matrix="weight", kind="conv2d", settings=settings))
 
 
 def contiguous(x: Array) -> Array:
@@ -406,7 +406,7 @@ def max_pool(name: str = "max_pool", size: int = 2) -> Layer:
         return ops.max_pool_backward_into(buffer(cache["input"], dy), dy, winner, size)
 
     FUSABLE.update((forward, backward))
-    return Layer(name, {}, forward, backward, kind="max_pool", settings={"size": size})
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="max_pool", settings={"size": size}))
 
 
 def dims(count: int) -> Callable[[Compute], Compute]:

@@ -162,10 +162,10 @@ def _im2col(cols, x, kernel, pad, stride):
                 at += c
 
 
-_FIELDS = "T n*((h+2*pad-kernel)//stride+1)*((w+2*pad-kernel)//stride+1) kernel*kernel*c"
+_FIELDS = "n*((h+2*pad-kernel)//stride+1)*((w+2*pad-kernel)//stride+1) kernel*kernel*c"
 
 
-@takes(cols=_FIELDS, x="T n h w c", writes="cols", where=images.FIT)
+@takes(cols=f"S {_FIELDS}", x="S n h w c", writes="cols", where=images.FIT)
 def im2col_into(cols: Array, x: Array, kernel: int, pad: int, stride: int = 1) -> Array:
     """cols = the receptive field of each output pixel as a row. Returns cols."""
     _im2col(cols, x, kernel, pad, stride)
@@ -189,7 +189,7 @@ def _col2im(dx, cols, kernel, pad, stride):
                 at += c
 
 
-@takes(dx="T n h w c", cols=_FIELDS, writes="dx", where=images.FIT)
+@takes(dx="S n h w c", cols=f"T {_FIELDS}", writes="dx", where=images.FIT)
 def col2im_into(dx: Array, cols: Array, kernel: int, pad: int, stride: int = 1) -> Array:
     """The transpose of im2col_into: dx = the sums over rows at the pixels from which im2col_into reads them. Returns dx."""
     _col2im(dx, cols, kernel, pad, stride)
@@ -217,7 +217,7 @@ _TILES = "n h//size w//size c"
 _TILE = {"1 <= size <= 16": "tiles of 1 to 16 pixels a side"}
 
 
-@takes(out=f"T {_TILES}", winner=f"u8 {_TILES}", x="T n h w c", writes="out winner", where=_TILE)
+@takes(out=f"S {_TILES}", winner=f"u8 {_TILES}", x="S n h w c", writes="out winner", where=_TILE)
 def max_pool_into(out: Array, winner: Array, x: Array, size: int) -> Array:
     """out = maximum over size x size tiles; winner = the maximum's index in the flattened tile. Returns out."""
     if native.is_native() and x.dtype == native.F32:
@@ -239,7 +239,7 @@ def _max_pool_backward(dx, dy, winner, size):
                     dx[image, i * size + at // size, j * size + at % size, k] = dy[image, i, j, k]
 
 
-@takes(dx="T n h w c", dy=f"T {_TILES}", winner=f"u8 {_TILES} <size*size", writes="dx", where=_TILE)
+@takes(dx="S n h w c", dy=f"S {_TILES}", winner=f"u8 {_TILES} <size*size", writes="dx", where=_TILE)
 def max_pool_backward_into(dx: Array, dy: Array, winner: Array, size: int) -> Array:
     """dx = dy at each tile's winner, 0 elsewhere. Returns dx."""
     if native.is_native() and dx.dtype == native.F32:

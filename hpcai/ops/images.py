@@ -1,7 +1,7 @@
 """Operations on images, (n, h, w, channels). Average pooling is numpy; the others are C++ for f32, and references for f64.
 
-The kernels of a convolution read receptive fields in place, or use Winograd's F(2x2, 3x3). Only the references copy the fields
-into a matrix (im2col).
+The kernels of a convolution read receptive fields in place, or use Winograd's F(2x2, 3x3). The references copy the fields
+into a matrix (im2col), and so do GPUs (gpu/image_launches.py).
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ _CONVOLUTION = FIT | {
     "1 <= pool <= 16": "tiles of 1 to 16 pixels a side",
 }
 _PIXELS = "n ((h+2*pad-kernel)//stride+1)//pool ((w+2*pad-kernel)//stride+1)//pool k"
-_OUTPUT, _WINNER = f"T {_PIXELS}", f"u8 {_PIXELS}"
-_WEIGHT = "T kernel*kernel*c//groups k"
+_OUTPUT, _WINNER = f"S {_PIXELS}", f"u8 {_PIXELS}"
+_WEIGHT = "S kernel*kernel*c//groups k"
 
 
-@takes(y=_OUTPUT, x="T n h w c", weight=_WEIGHT, bias="T k", winner=_WINNER, writes="y winner", where=_CONVOLUTION)
+@takes(y=_OUTPUT, x="S n h w c", weight=_WEIGHT, bias="S k", winner=_WINNER, writes="y winner", where=_CONVOLUTION)
 def conv2d_into(
     y: Array,
     x: Array,
@@ -54,7 +54,8 @@ def conv2d_into(
     Each of the groups of outputs reads its own group of inputs. In the same pass follow max_pool_into, if `pool` is a size above
     1, which writes `winner`; and then ReLU, if `relu`.
     """
-    settings = kernel, pad, stride, groups, _pool_size(pool, winner)
+    images.require_winner(pool, winner)
+    settings = kernel, pad, stride, groups, pool
     if not convolves_by_kernel(x):
         return images.conv2d_into(y, x, weight, bias, *settings, winner, relu)
     native.kernels().conv2d(*map(address_or_null, (y, winner, x, weight, bias)), *x.shape, len(bias), *settings, bool(relu))
@@ -62,10 +63,10 @@ def conv2d_into(
 
 
 @takes(
-    dweight=_WEIGHT,
+    dweight="T kernel*kernel*c//groups k",
     dbias="T k",
     dy=_OUTPUT,
-    x="T n h w c",
+    x="S n h w c",
     winner=_WINNER,
     rectified=_OUTPUT,
     writes="dweight dbias",
@@ -85,7 +86,8 @@ def conv2d_gradients_into(
     rectified: Array | None = None,
 ) -> None:
     """Write the gradients of conv2d_into's weight and bias, summed over images. rectified: y, if ReLU was applied."""
-    settings = kernel, pad, stride, groups, _pool_size(pool, winner)
+    images.require_winner(pool, winner)
+    settings = kernel, pad, stride, groups, pool
     if not convolves_by_kernel(x):
         images.conv2d_gradients_into(dweight, dbias, dy, x, *settings, winner, rectified)
         return
@@ -93,7 +95,7 @@ def conv2d_gradients_into(
     native.kernels().conv2d_gradients(*addresses, *x.shape, len(dbias), *settings)
 
 
-@takes(dx="T n h w c", dy=_OUTPUT, weight=_WEIGHT, winner=_WINNER, rectified=_OUTPUT, writes="dx", where=_CONVOLUTION)
+@takes(dx="S n h w c", dy=_OUTPUT, weight=_WEIGHT, winner=_WINNER, rectified=_OUTPUT, writes="dx", where=_CONVOLUTION)
 def conv2d_backward_into(
     dx: Array,
     dy: Array,
@@ -107,7 +109,8 @@ def conv2d_backward_into(
     rectified: Array | None = None,
 ) -> Array:
     """dx = the gradient of conv2d_into's input. rectified: y, if ReLU was applied. Returns dx."""
-    settings = kernel, pad, stride, groups, _pool_size(pool, winner)
+    images.require_winner(pool, winner)
+    settings = kernel, pad, stride, groups, pool
     if not convolves_by_kernel(dx):
         return images.conv2d_backward_into(dx, dy, weight, *settings, winner, rectified)
     addresses = map(address_or_null, (dx, dy, winner, rectified, weight))
@@ -115,13 +118,7 @@ def conv2d_backward_into(
     return dx
 
 
-def _pool_size(pool: int, winner: Array | None) -> int:
-    if (winner is None) != (pool == 1):
-        raise ValueError(f"conv2d: expected {'no' if pool == 1 else 'an array as'} winner for a pool of {pool}")
-    return pool
-
-
-_IMAGES = "T n h w c"
+_IMAGES = "S n h w c"
 _GROUPS = {
     "groups >= 1": "at least one group",
     "c % groups == 0": "a number of groups that divides the channels",
@@ -129,7 +126,7 @@ _GROUPS = {
 }
 
 
-@takes(y=_IMAGES, mean="T n c", inverse="T n c", x=_IMAGES, weight="T c", bias="T c", writes="y mean inverse", where=_GROUPS)
+@takes(y=_IMAGES, mean="T n c", inverse="T n c", x=_IMAGES, weight="S c", bias="S c", writes="y mean inverse", where=_GROUPS)
 def group_norm_into(y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array, groups: int) -> Array:
     """y = GroupNorm (Wu & He, arXiv:1803.08494) of each image. Returns y.
 
@@ -150,7 +147,7 @@ def group_norm_gradients_into(dweight: Array, dbias: Array, dy: Array, x: Array,
     native.kernels().group_norm_gradients(*map(address, (dweight, dbias, dy, x, mean, inverse)), *_sizes(x))
 
 
-@takes(dx=_IMAGES, dy=_IMAGES, x=_IMAGES, mean="T n c", inverse="T n c", weight="T c", writes="dx", where=_GROUPS)
+@takes(dx=_IMAGES, dy=_IMAGES, x=_IMAGES, mean="T n c", inverse="T n c", weight="S c", writes="dx", where=_GROUPS)
 def group_norm_backward_into(dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, groups: int) -> Array:
     """dx = the gradient of group_norm_into's input. Returns dx."""
     if not _by_kernel(x):
@@ -159,7 +156,7 @@ def group_norm_backward_into(dx: Array, dy: Array, x: Array, mean: Array, invers
     return dx
 
 
-_TILES = "T n h//rows w//columns c"
+_TILES = "S n h//rows w//columns c"
 _TILE = {"min(rows, columns) >= 1": "tiles of at least one pixel"}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.ops import fused, native, products, sequence
+from hpcai.ops import fused, images, native, products, sequence
 from hpcai.ops.native import address
 from hpcai.ops.reference import rows
 from hpcai.ops.signature import takes
@@ -161,3 +161,12 @@ def layer_norm_gradients_into(dweight: Array, dbias: Array | None, dy: Array, x:
 
 def _by_kernel(x: Array) -> bool:
     return native.is_native() and x.dtype == np.float32
+
+
+@takes(dweight="T c", dbias="T c", dy="S n h w c", x="S n h w c", mean="T n c", inverse="T n c", writes="dweight dbias")
+def group_norm_summed_gradients_into(dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array) -> None:
+    """Write the gradients of group_norm_into's weight and bias, summed over images."""
+    dweights, dbiases = np.empty_like(mean), np.empty_like(mean)
+    images.group_norm_gradients_into(dweights, dbiases, dy, x, mean, inverse)
+    column_sums_into(dweight, dweights)
+    column_sums_into(dbias, dbiases)

@@ -31,6 +31,14 @@ WIDE = {
     "llama.cu": {"gate_f32": (2, 1), "gate_backward_f32": (3, 2), "rotate_f32": (4, 2), "soft_cap_bf16": (1, 2)},
     "select.cu": {"find_largest": (2, 1), "count_chosen": (4, 0)},
     "rows.cu": {"layer_norm_f32": (2, 1), "bias_gelu_f32": (2, 2), "add_bf16": (2, 1), "gelu_f16": (1, 1)},
+    "images.cu": {
+        **dict.fromkeys(("im2col_16", "col2im_f32", "pixel_sums_f32", "add_parts_f32"), (1, 1)),
+        **dict.fromkeys(("max_pool_f32", "max_pool_backward_f32", "avg_pool_f32", "avg_pool_backward_f32"), (1, 1)),
+        "group_moments_f32": (2, 2),
+        "group_norm_f32": (3, 3),
+        "group_slopes_f32": (4, 2),
+        "group_norm_backward_f32": (5, 1),
+    },
 }
 """Loads and stores of 16 bytes that a kernel has at least: all of its f32 arrays, and 16-bit ones that are alone."""
 

@@ -28,7 +28,7 @@ PIECES, WARP, ROWS = "cuda/pieces.hpp", "cuda/warp.hpp", "cuda/rows.hpp"
 FOLD, CODECS, INTEGERS, OF_ROWS = "cuda/fold.cu", "cuda/codecs.cu", "cuda/integers.cu", "cuda/rows.cu"
 OPTIMIZERS, SEQUENCE, SELECT = "cuda/optimizers.cu", "cuda/sequence.cu", "cuda/select.cu"
 ATTENTION, ORTHONORMAL = "cuda/attention.cu", "cuda/orthonormal.cu"
-LLAMA = "cuda/llama.cu"
+LLAMA, IMAGES = "cuda/llama.cu", "cuda/images.cu"
 
 TESTS = {
     PIECES: ["test_fold.py"],
@@ -44,6 +44,7 @@ TESTS = {
     ATTENTION: ["test_language.py", "-k", "attention"],
     LLAMA: ["test_language.py", "-k", "not attention"],
     ORTHONORMAL: ["test_orthonormal.py"],
+    IMAGES: ["test_images.py"],
 }
 """The tests of each file, with pytest's options."""
 
@@ -69,6 +70,12 @@ BY_HAND = (
     Fault(SEQUENCE, "if (known) from.get", "from.get", "a token that is not in the table"),
     Fault(SEQUENCE, "const long end = begin[entry + 1];", "const long end = begin[entry + 1] + 1;", "two entries take the same row"),
     Fault(SELECT, "key > least || equal < need", "key > least || equal <= need", "one equal element too many"),
+    Fault(IMAGES, "if (carry) index[dim] -= sizes[dim];", "if (carry) index[dim] = 0;", "a thread loses its place at a carry"),
+    Fault(IMAGES, "if (within(i, h) && within(j, w))", "if (within(i, h) && j < w)", "the left padding is the last row's end"),
+    Fault(IMAGES, "ceil_div(lowest, stride)", "lowest / stride", "a pixel gathers from a field that does not hold it"),
+    Fault(IMAGES, "value[k] > largest[k] ||", "value[k] >= largest[k] ||", "the last of equal values wins"),
+    Fault(IMAGES, " || value[k] != value[k])", ")", "pooling loses a NaN"),
+    Fault(IMAGES, "smaller(of_part, pixels - part * of_part)", "of_part", "the last part of an image counts as a whole one"),
 )  # fmt: skip
 
 BROKEN = "does not compile"

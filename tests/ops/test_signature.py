@@ -120,6 +120,11 @@ CASES = {
         (),
         set(),
     ),
+    "group_norm_summed_gradients_into": (
+        {"dweight": f(6), "dbias": f(6), "dy": f(2, 4, 3, 6), "x": f(2, 4, 3, 6), "mean": f(2, 6), "inverse": f(2, 6)},
+        (),
+        set(),
+    ),
     "group_norm_backward_into": (
         {"dx": f(2, 4, 3, 6), "dy": f(2, 4, 3, 6), "x": f(2, 4, 3, 6), "mean": f(2, 6), "inverse": f(2, 6), "weight": f(6)},
         (2,),

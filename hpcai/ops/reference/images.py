@@ -42,6 +42,12 @@ def conv2d_backward_into(dx, dy, weight, kernel, pad, stride, groups=1, pool=1, 
     return dx
 
 
+def require_winner(pool, winner):
+    """Raise ValueError unless `winner` is given exactly if there is pooling."""
+    if (winner is None) != (pool == 1):
+        raise ValueError(f"conv2d: expected {'no' if pool == 1 else 'an array as'} winner for a pool of {pool}")
+
+
 def _groups(x, y, groups):
     """Return the input and the output channels of each group."""
     c, k = x.shape[3] // groups, y.shape[3] // groups
@@ -82,6 +88,12 @@ def group_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
     """Write each image's gradients of weight and bias."""
     dweight[...] = (dy * (x - _each_pixel(mean))).sum((1, 2)) * inverse
     dbias[...] = dy.sum((1, 2))
+
+
+def group_norm_summed_gradients_into(dweight, dbias, dy, x, mean, inverse):
+    """Write the gradients of weight and bias, summed over images."""
+    dweight[...] = ((dy * (x - _each_pixel(mean))).sum((1, 2)) * inverse).sum(0)
+    dbias[...] = dy.sum((0, 1, 2))
 
 
 def group_norm_backward_into(dx, dy, x, mean, inverse, weight, groups):

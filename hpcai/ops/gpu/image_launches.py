@@ -1,0 +1,308 @@
+"""Launches of the CUDA kernels of images.cu; see launches.py. Arrays are f32, bf16 or f16: dispatch.py gives f64 to the
+references.
+
+A convolution copies its receptive fields into a matrix (im2col), and cuBLAS multiplies it.
+"""
+
+from __future__ import annotations
+
+from math import gcd, isqrt
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.xp import Array, namespace
+from hpcai.ops.gpu import cublas
+from hpcai.ops.gpu.launches import NULL, THREADS, launch, launch_rows, typed
+from hpcai.ops.gpu.layer_launches import f32_kernel, relu_backward_into, relu_into
+from hpcai.ops.reference.images import require_winner
+from hpcai.ops.reference.rows import EPSILON
+
+PIECE, SLAB_CHANNELS = 4, 32
+"""Channels that a thread takes, and that a block takes in sums over pixels."""
+
+MIN_PART_PIXELS = 128
+"""Pixels that a block sums at least."""
+
+MAX_BIAS_PARTS = 1024
+"""Partial sums of a bias's gradient: enough to occupy a GPU, and few enough for one block to add them."""
+
+MAX_THREAD_PIXELS = 16
+"""A mean over an image of up to this many pixels is the work of one thread."""
+
+
+def _ceil_div(a: int, b: int) -> int:
+    return -(-a // b)
+
+
+def _launch_pieces(name: str, out: Array, *arguments: Any) -> None:
+    """Launch a kernel that has a thread for each piece of `out`, its first argument."""
+    if out.size:
+        channels = out.shape[-1]
+        launch(out, "images.cu", typed(name, out), out.size // channels * _ceil_div(channels, PIECE), out, *arguments)
+
+
+@f32_kernel
+def gather_into(out: Array, rows: Array, index: Array, scale: float, shift: float) -> Array:  # noqa: D103
+    name = "gather_u8" if rows.itemsize == 1 else typed("gather", rows)
+    threads = len(out) * _ceil_div(out.shape[1], PIECE)
+    launch(out, "images.cu", name, threads, out, rows, index, len(out), *rows.shape, np.float32(scale), np.float32(shift))
+    return out
+
+
+# Convolutions.
+
+
+@f32_kernel
+def im2col_into(cols: Array, x: Array, kernel: int, pad: int, stride: int, groups: int = 1) -> Array:
+    """Launch the operation's kernel, with the widest loads that the channels allow. The groups' matrices follow one another."""
+    group_bytes = x.shape[3] // groups * x.itemsize
+    unit = gcd(16, group_bytes, x.data.ptr, cols.data.ptr)
+    sizes = map(int, (groups, group_bytes // unit, kernel, pad, stride))
+    launch(x, "images.cu", f"im2col_{unit}", cols.nbytes // unit, cols, x, *x.shape[:3], *sizes)
+    return cols
+
+
+@f32_kernel
+def col2im_into(dx: Array, cols: Array, kernel: int, pad: int, stride: int, groups: int = 1) -> Array:  # noqa: D103
+    sizes = map(int, (groups, dx.shape[3] // groups, kernel, pad, stride))
+    by_group = dx.reshape(*dx.shape[:3], groups, dx.shape[3] // groups)
+    _launch_pieces("col2im", by_group, cols, *dx.shape[:3], *sizes)
+    return dx
+
+
+@f32_kernel
+def conv2d_into(  # noqa: D103
+    y: Array,
+    x: Array,
+    weight: Array,
+    bias: Array,
+    kernel: int,
+    pad: int,
+    stride: int,
+    groups: int,
+    pool: int,
+    winner: Array | None,
+    relu: bool,
+) -> Array:
+    require_winner(pool, winner)
+    z = y if winner is None else _unpooled(x, len(bias), kernel, pad, stride)
+    outputs = _rows(z)
+    launch_rows(z, "rows.cu", typed("repeat_row", z), *outputs.shape, outputs, bias, *outputs.shape)
+    fields = _fields(x, len(outputs), kernel, pad, stride, groups)
+    for group in range(groups):
+        cublas.gemm(_columns(outputs, group, groups), fields[group], _columns(weight, group, groups), beta=1.0)
+    if winner is not None:
+        max_pool_into(y, winner, z, pool)
+    return relu_into(y, y) if relu else y
+
+
+@f32_kernel
+def conv2d_gradients_into(  # noqa: D103
+    dweight: Array,
+    dbias: Array,
+    dy: Array,
+    x: Array,
+    kernel: int,
+    pad: int,
+    stride: int,
+    groups: int,
+    pool: int,
+    winner: Array | None,
+    rectified: Array | None,
+) -> None:
+    slopes = _rows(_before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified))
+    fields = _fields(x, len(slopes), kernel, pad, stride, groups)
+    for group in range(groups):
+        cublas.gemm(_columns(dweight, group, groups), fields[group].T, _columns(slopes, group, groups))
+    pixels, channels = slopes.shape
+    slabs = _Slabs(1, pixels, channels, max(MIN_PART_PIXELS, _ceil_div(pixels, MAX_BIAS_PARTS)))
+    _add_parts(_pixel_sums(slabs, slopes), dbias)
+
+
+@f32_kernel
+def conv2d_backward_into(  # noqa: D103
+    dx: Array,
+    dy: Array,
+    weight: Array,
+    kernel: int,
+    pad: int,
+    stride: int,
+    groups: int,
+    pool: int,
+    winner: Array | None,
+    rectified: Array | None,
+) -> Array:
+    slopes = _rows(_before_pooling(dy, dx, kernel, pad, stride, pool, winner, rectified))
+    if _is_pointwise(kernel, pad, stride, groups):
+        cublas.gemm(_rows(dx), slopes, weight.T)
+        return dx
+    fields = namespace(dx).empty((groups, len(slopes), len(weight)), np.float32)  # so that 16-bit sums are rounded once
+    for group in range(groups):
+        cublas.gemm(fields[group], _columns(slopes, group, groups), _columns(weight, group, groups).T)
+    return col2im_into(dx, fields, kernel, pad, stride, groups)
+
+
+def _is_pointwise(kernel: int, pad: int, stride: int, groups: int) -> bool:
+    """Return whether the images are their own matrix of receptive fields."""
+    return (kernel, pad, stride, groups) == (1, 0, 1, 1)
+
+
+def _fields(x: Array, pixels: int, kernel: int, pad: int, stride: int, groups: int) -> Array:
+    """Return the receptive fields of the output's pixels, (groups, pixels, inputs of a field)."""
+    shape = groups, pixels, kernel * kernel * x.shape[3] // groups
+    if _is_pointwise(kernel, pad, stride, groups):
+        return x.reshape(shape)
+    return im2col_into(namespace(x).empty(shape, x.dtype), x, kernel, pad, stride, groups)
+
+
+def _rows(images: Array) -> Array:
+    return images.reshape(images.size // images.shape[3], images.shape[3])
+
+
+def _columns(matrix: Array, group: int, groups: int) -> Array:
+    width = matrix.shape[1] // groups
+    return matrix if groups == 1 else matrix[:, group * width : (group + 1) * width]
+
+
+def _unpooled(x: Array, channels: int, kernel: int, pad: int, stride: int) -> Array:
+    """Return an uninitialized array for the convolution of x."""
+    sides = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
+    return namespace(x).empty((len(x), *sides, channels), x.dtype)
+
+
+def _before_pooling(
+    dy: Array, x: Array, kernel: int, pad: int, stride: int, pool: int, winner: Array | None, rectified: Array | None
+) -> Array:
+    """Return the gradient of the convolution's own output."""
+    require_winner(pool, winner)
+    if rectified is not None:
+        dy = relu_backward_into(namespace(dy).empty_like(dy), dy, rectified)
+    if winner is None:
+        return dy
+    return max_pool_backward_into(_unpooled(x, dy.shape[3], kernel, pad, stride), dy, winner, pool)
+
+
+# Pooling.
+
+
+@f32_kernel
+def max_pool_into(out: Array, winner: Array, x: Array, size: int) -> Array:  # noqa: D103
+    _launch_pieces("max_pool", out, winner, x, *x.shape, int(size))
+    return out
+
+
+@f32_kernel
+def max_pool_backward_into(dx: Array, dy: Array, winner: Array, size: int) -> Array:  # noqa: D103
+    _launch_pieces("max_pool_backward", dx, dy, winner, *dx.shape, int(size))
+    return dx
+
+
+@f32_kernel
+def avg_pool_into(out: Array, x: Array, rows: int, columns: int) -> Array:  # noqa: D103
+    if (rows, columns) == x.shape[1:3] and rows * columns > MAX_THREAD_PIXELS:
+        _add_parts(_pixel_sums(_slabs_of(x), x), out, divisor=rows * columns)
+    else:
+        _launch_pieces("avg_pool", out, x, *x.shape, int(rows), int(columns))
+    return out
+
+
+@f32_kernel
+def avg_pool_backward_into(dx: Array, dy: Array, rows: int, columns: int) -> Array:  # noqa: D103
+    _launch_pieces("avg_pool_backward", dx, dy, *dx.shape, int(rows), int(columns))
+    return dx
+
+
+# Sums over pixels.
+
+
+class _Slabs(NamedTuple):
+    """How images are divided among blocks; the fields are arguments of the kernels. of_part: the pixels of a part."""
+
+    images: int
+    pixels: int
+    channels: int
+    of_part: int
+
+    @property
+    def parts(self) -> int:
+        return _ceil_div(self.pixels, self.of_part)
+
+    @property
+    def threads(self) -> int:
+        return THREADS * self.images * self.parts * _ceil_div(self.channels, SLAB_CHANNELS)
+
+    def partial_sums(self, like: Array, sums: int) -> Array:
+        """Return uninitialized f32, (sums, images, parts, channels)."""
+        return namespace(like).empty((sums, self.images, self.parts, self.channels), np.float32)
+
+
+def _slabs_of(x: Array) -> _Slabs:
+    """Return parts that do not depend on the number of images, so that an image's result does not either.
+
+    Each block of a norm reads the partial sums of all parts of its image. With this size they are an eighth of its own pixels.
+    """
+    images, height, width, channels = x.shape
+    return _Slabs(images, height * width, channels, max(MIN_PART_PIXELS, 4 * isqrt(height * width)))
+
+
+def _pixel_sums(slabs: _Slabs, x: Array) -> Array:
+    parts = slabs.partial_sums(x, 1)
+    launch(x, "images.cu", typed("pixel_sums", x), slabs.threads, parts, x, *slabs)
+    return parts
+
+
+def _add_parts(parts: Array, *outs: Array, divisor: int = 1) -> None:
+    """Write to each of one or two `outs` its sums of `parts`, divided: a row for each image, or one row for all."""
+    if not parts.size:
+        for out in outs:
+            out.fill(0)
+        return
+    first, second = (*outs, NULL)[:2]
+    channels = parts.shape[3]
+    rows = first.size // channels
+    count = parts.shape[1] * parts.shape[2] // rows
+    threads = THREADS * len(outs) * rows * _ceil_div(channels, SLAB_CHANNELS)
+    launch(
+        parts, "images.cu", typed("add_parts", first), threads, first, second, parts, rows, count, channels, np.float32(divisor)
+    )
+
+
+# Group normalization.
+
+
+@f32_kernel
+def group_norm_into(y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array, groups: int) -> Array:  # noqa: D103
+    slabs = _slabs_of(x)
+    parts = slabs.partial_sums(x, 2)
+    launch(x, "images.cu", typed("group_moments", x), slabs.threads, parts, x, *slabs)
+    arrays = y, mean, inverse, x, weight, bias, parts
+    launch(x, "images.cu", typed("group_norm", x), slabs.threads, *arrays, *slabs, int(groups), np.float32(EPSILON))
+    return y
+
+
+@f32_kernel
+def group_norm_gradients_into(dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array) -> None:  # noqa: D103
+    _add_parts(_group_slopes(_slabs_of(x), dy, x, mean, inverse), dweight, dbias)
+
+
+@f32_kernel
+def group_norm_summed_gradients_into(*arrays: Array) -> None:  # noqa: D103
+    group_norm_gradients_into(*arrays)
+
+
+@f32_kernel
+def group_norm_backward_into(  # noqa: D103
+    dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, groups: int
+) -> Array:
+    slabs = _slabs_of(x)
+    arrays = dx, dy, x, mean, inverse, weight, _group_slopes(slabs, dy, x, mean, inverse)
+    launch(x, "images.cu", typed("group_norm_backward", x), slabs.threads, *arrays, *slabs, int(groups))
+    return dx
+
+
+def _group_slopes(slabs: _Slabs, dy: Array, x: Array, mean: Array, inverse: Array) -> Array:
+    """Return each part's gradients of weight and bias."""
+    parts = slabs.partial_sums(x, 2)
+    launch(x, "images.cu", typed("group_slopes", x), slabs.threads, parts, dy, x, mean, inverse, *slabs)
+    return parts
