@@ -12,7 +12,7 @@ from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.compress import random_k, top_k
 from hpcai.core.xp import bfloat16
-from hpcai.ops.gpu import launches
+from hpcai.ops.gpu.collective_launches import fold_pair
 from hpcai.reduce.power_sgd import power_sgd
 
 BUFFERS, CALLS, TURNS = 3, 12, 5
@@ -104,9 +104,9 @@ def _folding_ranks(xp: Any, n: int) -> Call:
     return lambda: ops.fold_ranks_into(sources[:1], sources, "sum", 1)
 
 
-def _hop(xp: Any, n: int) -> Call:
-    out, came, own = xp.empty(n, bfloat16), _half(xp, n), normal(xp, n)
-    return lambda: launches.launch(out, "fold.cu", "hop_bf16", n // 4 + 1, out, came, own, n, np.int32(0))
+def _folding_pair(xp: Any, n: int) -> Call:
+    own, came = normal(xp, n), normal(xp, n)
+    return lambda: fold_pair(own, own.data.ptr, own.data.ptr, came.data.ptr, own.nbytes, own.dtype, "sum", 1)
 
 
 def _hop_of_lanes(xp: Any, n: int) -> Call:
@@ -134,7 +134,7 @@ def _random(xp: Any, n: int) -> Call:
 KERNELS = {
     "fold: f32 += bf16": Kernel(10, 0.9, _folding),
     "fold of 4 ranks' arrays": Kernel(20, 0.9, _folding_ranks),
-    "ring hop: bf16 = bf16 + f32": Kernel(8, 0.9, _hop),
+    "ring's fold: f32 = f32 + f32": Kernel(12, 0.9, _folding_pair),
     "bf16 + error feedback": Kernel(14, 0.9, _casting),
     "int8 + error feedback": Kernel(13, 0.9, _encoding("int8")),
     "int8 decode + accumulate": Kernel(9, 0.9, _decoding),

@@ -194,6 +194,16 @@ def rows_problem(kind: str, x: Array, size: int) -> Exception | None:
     return None
 
 
+def chunk_problem(kind: str, x: Array) -> Exception | None:
+    """Return the error for a reduce_scatter whose chunk would be a writeable copy, else None. cupy has no read-only arrays."""
+    if kind == "reduce_scatter" and namespace(x) is not np and is_fortran(x):
+        return ValueError(
+            f"reduce_scatter expected a GPU array in C order, got shape {x.shape} in Fortran order, whose chunk would be a copy "
+            "that loses changes; pass x.T, or cupy.ascontiguousarray(x)"
+        )
+    return None
+
+
 def memory_problem(kind: str, x: Array) -> Exception | None:
     """Return the error for an array that cannot be sent as plain bytes, else None."""
     library = namespace(x)

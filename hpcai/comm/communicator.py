@@ -431,6 +431,7 @@ class Communicator:
         Args:   x, op: as for `allreduce`.
                 algorithm: "auto", "node" or "ring".
         Returns: the view `x.reshape(-1)[comm.chunk(x.size)]`. For an array in Fortran order that is a copy, so it is read-only.
+                A GPU array cannot be read-only, so one in Fortran order is refused.
         Raises: as `allreduce`.
         Cost:   half of `allreduce`.
         """
@@ -774,14 +775,15 @@ class Communicator:
         if type(op) is not str and (name := handles.operation(op, x)):
             self._collective(kind, x, name, root, algorithm)
             return
-        if kind in checks.POSITIONAL and checks.needs_c_order(x):
+        if kind in checks.POSITIONAL and checks.needs_c_order(x) and not checks.chunk_problem(kind, x):
             self._collective(kind, ordered := x.copy(), op, root, algorithm)
             x[...] = ordered
             return
         if self.size > 1:
             self.guard.enter(kind)
         try:
-            problem = checks.array_problem(kind, x, op) or checks.rows_problem(kind, x, self.size)
+            problem = checks.chunk_problem(kind, x) or checks.array_problem(kind, x, op)
+            problem = problem or checks.rows_problem(kind, x, self.size)
             xp = namespace(x)
             problem = problem or checks.choice_problem(
                 kind, root, algorithm, self.transport, self._memory is not None, xp is not np
@@ -813,11 +815,15 @@ class Communicator:
                 self.guard.leave()
 
     def _meet(self, kind: str) -> None:
-        """Wait for the hosts of all ranks: a barrier inside a call of this kind, which the ranks have already compared."""
-        assert self._memory is not None
-        status = self._memory.native.agree(BARRIER_KEY)
-        if status != node.DONE:
-            self._handle_failure(status, kind, None, "", 0, "auto", None)
+        """Wait for the hosts of this node's ranks: a barrier inside a call of this kind, which the ranks have compared."""
+        memory = self._memory or self.runner.memory
+        assert memory is not None
+        status = memory.native.agree(BARRIER_KEY)
+        if status == node.DONE:
+            return
+        if self._memory is None:
+            memory.raise_failure(status, kind)
+        self._handle_failure(status, kind, None, "", 0, "auto", None)
 
     def _run(self, kind: str, x: Array, flat: Array, op: str, root: int, algorithm: str, out: int = 0) -> None:
         """Compare the call with the other ranks' calls, and run it on `flat`, the elements of `x`.

@@ -32,10 +32,17 @@ CODED_DIGEST = 0x636F_6465_645F_5F5F
 """Changes the digest of a coded call, so that no rank can take a frame for plain bytes."""
 
 
+def call_of(kind: str, x: Array, op: str, root: int, size: int) -> Call:
+    """Return what the schedule of a collective of `size` ranks depends on."""
+    widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype  # a single fold rounds once anyway
+    return Call(kind, x.size, x.itemsize, widens, size if op == "mean" else 1, int(root))
+
+
 class Runner:
     """The collectives of one rank that need messages.
 
     layout: the one that the schedules follow. On a single node without shared memory, each rank counts as a node.
+    node_transport: among the ranks of this rank's node; None if it is alone there, or if there is one node.
     memory: the shared memory of this rank's node; None if the rank is alone there, or if the ranks have none.
     selection: by which "auto" chooses; None if all ranks share memory, where only named algorithms need messages.
     why_python: why the Python executor runs the schedules; empty if the native executor does.
@@ -47,7 +54,7 @@ class Runner:
         self.transport, self.layout, self.memory = transport, layout, memory
         self.pacing = links.pacing_of(transport)
         self.selection = cost_model.agree(transport, layout) if memory is None else None
-        self._node_transport: Transport | None = None
+        self.node_transport: Transport | None = None
         if memory is None and len(layout.nodes) == 1:
             self.layout = layout.flat
         elif memory is None and layout.largest > 1:
@@ -55,7 +62,7 @@ class Runner:
         self._shape = table.WorldShape.of(self.layout)
         self._eager_bytes = links.eager_bytes(transport) if memory is None and layout.size == 2 else 0
         self.why_python = native_executor.why_not(transport)
-        if self._node_transport is not None and self.memory is None:
+        if self.node_transport is not None and self.memory is None:
             self.why_python = self.why_python or "the ranks of this node share no memory"
         self.executor: NativeExecutor | PythonExecutor
         if isinstance(transport, MpiTransport) and not self.why_python:
@@ -68,19 +75,19 @@ class Runner:
     def _join_node(self) -> None:
         node = self.layout.node_of(self.transport.rank)
         is_alone = len(self.layout.nodes[node]) == 1
-        self._node_transport = self.transport.split(None if is_alone else node, self.transport.rank)
-        if self._node_transport is not None:
-            self.memory = shared_memory.attach(self._node_transport)
+        self.node_transport = self.transport.split(None if is_alone else node, self.transport.rank)
+        if self.node_transport is not None:
+            self.memory = shared_memory.attach(self.node_transport)
 
     def _node_collective(self) -> NodeCollective | None:
         if self.memory is not None:
             return partial(on_node.in_memory, self.memory)
-        return None if self._node_transport is None else partial(on_node.by_messages, self._node_transport)
+        return None if self.node_transport is None else partial(on_node.by_messages, self.node_transport)
 
     @property
     def waiting_since(self) -> float:
         """As Communicator.waiting_since, for the executor and the node."""
-        on_node = self._node_transport if self.memory is None else self.memory.native
+        on_node = self.node_transport if self.memory is None else self.memory.native
         return max(self.executor.waiting_since, 0.0 if on_node is None else on_node.waiting_since)
 
     @property
@@ -90,7 +97,7 @@ class Runner:
 
     def limit_waits(self, seconds: float) -> None:
         """Set the timeout of the executor and of the node."""
-        for part in (self.executor.native, self._node_transport, None if self.memory is None else self.memory.native):
+        for part in (self.executor.native, self.node_transport, None if self.memory is None else self.memory.native):
             if part is not None:
                 part.timeout_s = seconds
 
@@ -101,14 +108,9 @@ class Runner:
 
     def run(self, key: checks.Key, kind: str, x: Array, op: str, root: int, algorithm: str) -> int:
         """Compare a collective with the other ranks' calls, and run it on the flat array x. Return as `agree`."""
-        size = self.layout.size
-        widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype  # a single fold rounds once anyway
-        call = Call(kind, x.size, x.itemsize, widens, size if op == "mean" else 1, int(root))
+        call = call_of(kind, x, op, root, self.layout.size)
         if algorithm == "auto":
-            assert self.selection is not None
-            algorithm = cost_model.choose_for(call, self._shape, self.selection.constants)
-            if algorithm == table.SHORT and self._eager_bytes < call.length * call.fold_itemsize <= 2 * self._eager_bytes:
-                algorithm = "hierarchical"  # its halves need no handshake
+            algorithm = self.choose(call)
         if algorithm == "mpi" and op == "prod" and x.dtype.kind == "c":
             algorithm = "ring"  # a library may round a * b and b * a differently, so that ranks would get different bytes
         if links.is_long(call, algorithm):
@@ -117,6 +119,17 @@ class Runner:
         if status == DONE and algorithm == "mpi" and x.size:
             self._run_library(x, op)
         return status
+
+    def choose(self, call: Call, with_library: bool = True) -> str:
+        """Return the algorithm that "auto" stands for. with_library: whether that may be MPI_Allreduce."""
+        assert self.selection is not None
+        constants = self.selection.constants
+        if not with_library:
+            constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
+        algorithm = cost_model.choose_for(call, self._shape, constants)
+        if algorithm == table.SHORT and self._eager_bytes < call.length * call.fold_itemsize <= 2 * self._eager_bytes:
+            return "hierarchical"  # its halves need no handshake
+        return algorithm
 
     def _run_long(self, key: checks.Key, call: Call, x: Array, op: str, algorithm: str) -> int:
         if self.links.is_due(call, x.dtype):

@@ -1,8 +1,7 @@
-// Folds, casts and hops; hpcai/fold.hpp has their arithmetic. n counts elements; blocks are of any number of threads in one dimension.
+// Folds and casts; hpcai/fold.hpp has their arithmetic. n counts elements; blocks are of any number of threads in one dimension.
 // TYPE is f16, bf16, f32, f64, i32 or i64, HALF is f16 or bf16, ACC is TYPE's accumulator: f32 for 16 bits. op: 0 sum, 1 max, 2 min, 3 prod.
 //
 //   fold_TYPE(ACC* acc, const TYPE* x, long n, int op)                             acc = acc OP x
-//   hop_TYPE(TYPE* out, const TYPE* came, const ACC* own, long n, int op)          out = own OP came: a ring's step in one pass
 //   fold_ranks_TYPE(TYPE* const* outs, int n_outs, const TYPE* const* xs, int ranks, int op, long divisor, long from, long to)
 //                                      each of outs = all of xs folded in their order, / divisor, in elements from..to
 //   divide_TYPE(TYPE* x, long divisor, long n)                                     not for 16 bits
@@ -17,15 +16,6 @@ namespace hpcai {
 // As many elements as 16 bytes hold of the wider type.
 template <class A, class B = A>
 constexpr int kTogether = 16 / int(sizeof(A) > sizeof(B) ? sizeof(A) : sizeof(B));
-
-// Marks a pointer that was read from memory as not pointing to shared memory; else the compiler stores elements one by one.
-template <class T>
-HPCAI_TILE T* global(T* x) {
-#if defined(__CUDACC__)
-    __builtin_assume(__isGlobal(x));
-#endif
-    return x;
-}
 
 // fold_ranks of hpcai/fold_ranks.hpp for V elements at a time. All ranks' elements are read before any is written.
 template <class Acc, class X>
@@ -60,14 +50,6 @@ using namespace hpcai;
     extern "C" __global__ void fold_##TYPE(ACC* acc, const X* x, long n, int op) {                                 \
         constexpr int V = kTogether<ACC>;                                                                           \
         each_piece<V>(n, [op](ACC* a, const X* b) { fold(a, b, V, Chosen{op}); }, updates(acc), reads(x));         \
-    }                                                                                                               \
-    extern "C" __global__ void hop_##TYPE(X* out, const X* came, const ACC* own, long n, int op) {                 \
-        constexpr int V = kTogether<ACC>;                                                                           \
-        const auto hop = [op](X* to, const X* from, ACC* acc) {                                                     \
-            fold(acc, from, V, Chosen{op});                                                                         \
-            for (int j = 0; j < V; ++j) narrow(acc[j], to[j]);                                                      \
-        };                                                                                                          \
-        each_piece<V>(n, hop, writes(out), reads(came), reads(own));                                                \
     }                                                                                                               \
     extern "C" __global__ void fold_ranks_##TYPE(X* const* outs, int n_outs, const X* const* xs, int ranks, int op, \
                                                  long divisor, long from, long to) {                                \

@@ -1,4 +1,4 @@
-// Sums of integers; hpcai/integers.hpp has their arithmetic. LANE is u8 or u16. Lanes are added as i32 (hop_i32 and fold_i32 of fold.cu).
+// Sums of integers; hpcai/integers.hpp has their arithmetic. LANE is u8 or u16. Lanes are added as i32 (fold_pair_i32 of collectives.cu).
 //
 //   block_tops(float* tops, const float* x, float* memory, long n)                 memory += x; the largest magnitude of each 256
 //   encode_LANE(LANE* lanes, const float* scales, float* memory, long n, int limit)

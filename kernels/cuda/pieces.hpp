@@ -14,6 +14,15 @@ HPCAI_TILE unsigned phase(const T* x) { return unsigned(reinterpret_cast<std::ui
 
 HPCAI_TILE bool within(long at, long n) { return (unsigned long)at < (unsigned long)n; }  // 0 <= at < n
 
+// Marks a pointer that was read from memory as not pointing to shared memory; else the compiler stores elements one by one.
+template <class T>
+HPCAI_TILE T* global(T* x) {
+#if defined(__CUDACC__)
+    __builtin_assume(__isGlobal(x));
+#endif
+    return x;
+}
+
 // own = x[at..at + V), with zeros outside x[0..n).
 template <int V, class T>
 HPCAI_TILE void load(T* own, const T* x, long at, long n, bool aligned) {

@@ -1,4 +1,4 @@
-"""Folds, casts and hops of kernels/cuda/fold.cu equal the CPU's, bit for bit, on hard values, odd lengths and unaligned starts."""
+"""Folds and casts of kernels/cuda/fold.cu equal the CPU's, bit for bit, on hard values, odd lengths and unaligned starts."""
 
 from __future__ import annotations
 
@@ -24,14 +24,11 @@ def kernels():
 
 
 @pytest.mark.parametrize("name", DTYPES)
-def test_fold_and_hop(kernels, name):
+def test_fold(kernels, name):
     wide = accumulation_dtype(DTYPES[name])
     for (code, op), (n, offset, grid, block, seed) in itertools.product(enumerate(OPS), shapes()):
         x, acc = placed(hard(name, n, 1), offset), placed(hard(name, n, 2).astype(wide), offset)
         expected = layers.fold_into(acc.copy(), x, op)
-        out = placed(np.zeros(n, x.dtype), offset)
-        kernels.launch(f"hop_{name}", grid, block, [out, x, acc, n, np.int32(code)], seed=seed)
-        assert_same(out, expected.astype(x.dtype))
         kernels.launch(f"fold_{name}", grid, block, [acc, x, n, np.int32(code)], seed=seed)
         assert_same(acc, expected)
 

@@ -22,6 +22,9 @@ BYTES_PER_PEER = 1 << 20
 BLOCK_BYTES = 32 << 20
 """The longest block that passes through scratch memory."""
 
+SLOT_MULTIPLE = 8
+"""The slots of joined blocks have a multiple of so many elements, which aligns them for a GPU's loads."""
+
 RANKS_PER_OWNER = 8
 """A rail's rank folds for at most so many ranks of its node. With fewer rails all ranks share the folds, by an all-reduce."""
 
@@ -80,22 +83,61 @@ class Place:
 
 def allreduce(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
     """Reduce on the node, all-reduce along the rails, spread on the node. 16-bit floats are rounded once, between the laps."""
-    nodes, rail = len(place.layout.nodes), place.rail
-    block_bytes = BYTES_PER_PEER * nodes * place.rails
+    block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
     if call.widens:
         block_bytes = min(block_bytes, BLOCK_BYTES)
     blocks = ceil_div(call.length * call.fold_itemsize, block_bytes)
+    together = min(blocks, builder.pacing.block_bytes // block_bytes)
+    if together > 1:
+        _allreduce_joined(builder, place, call, along, call.array.cut(blocks, call.itemsize), together)
+        return
     for block in call.array.cut(blocks, call.itemsize):
         sums = block
         if call.widens:
             sums = builder.scratch("block", ceil_div(call.length, blocks) * 4).at(0, 2 * block.nbytes)
             builder.copy(sums, block)
-        place.reduce_to_rails(builder, sums, call.fold_itemsize)
-        if rail is not None:
-            chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
-            results = place.rail_part(block, call.itemsize).cut(nodes, call.itemsize)
-            along.allreduce(builder, rail, call, chunks, results)
-        place.spread(builder, block, call.itemsize)
+        _allreduce_block(builder, place, call, along, sums, block)
+
+
+def _allreduce_block(builder: Builder, place: Place, call: Call, along: RailAlgorithm, sums: Span, block: Span) -> None:
+    """Fold `sums`, and leave the result in `block`: the same span, or one of 16-bit floats."""
+    nodes, rail = len(place.layout.nodes), place.rail
+    place.reduce_to_rails(builder, sums, call.fold_itemsize)
+    if rail is not None:
+        chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
+        results = place.rail_part(block, call.itemsize).cut(nodes, call.itemsize)
+        along.allreduce(builder, rail, call, chunks, results)
+    place.spread(builder, block, call.itemsize)
+
+
+def _allreduce_joined(
+    builder: Builder, place: Place, call: Call, along: RailAlgorithm, blocks: Sequence[Span], together: int
+) -> None:
+    """Reduce so many blocks together, in longer messages and with the same bits.
+
+    An element's order of folds depends on the node that owns its chunk. So the chunks are sorted by rail and node into a table,
+    each in a slot of equal length, and the table is reduced as one block.
+    """
+    nodes = len(place.layout.nodes)
+    longest = ceil_div(ceil_div(call.length, len(blocks)), place.rails * nodes)
+    slot_length = ceil_div(longest, SLOT_MULTIPLE) * SLOT_MULTIPLE
+
+    def pack(group: Sequence[Span], table: Span, itemsize: int, unpacks: bool) -> None:
+        for rail, row in enumerate(table.cut(place.rails, itemsize)):
+            for number, block in enumerate(group):
+                part = block.cut(place.rails, call.itemsize)[rail]
+                from_slot = row._replace(start=row.start + number * slot_length * itemsize)
+                slots = Slots(from_slot, itemsize, slot_length, pitch=len(group) * slot_length)
+                builder.pack(ChunkPieces(part, call.itemsize, nodes, range(nodes), 0, slot_length), slots, unpacks)
+
+    for first in range(0, len(blocks), together):
+        group = blocks[first : first + together]
+        length = place.rails * nodes * len(group) * slot_length
+        sums = builder.scratch("block", length * call.fold_itemsize)
+        results = builder.scratch("results", length * call.itemsize) if call.widens else sums
+        pack(group, sums, call.fold_itemsize, unpacks=False)
+        _allreduce_block(builder, place, call, along, sums, results)
+        pack(group, results, call.itemsize, unpacks=True)
 
 
 def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
@@ -105,7 +147,7 @@ def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
     """
     root_node, local_root = place.layout.locate(call.root)
     rail = place.rail
-    block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
+    block_bytes = max(BYTES_PER_PEER * len(place.layout.nodes) * place.rails, builder.pacing.block_bytes)
     blocks = ceil_div(call.array.nbytes, block_bytes) if place.layout.largest > 1 else 1
     for block in call.array.cut(blocks, 1):
         if place.node == root_node:
@@ -211,7 +253,7 @@ def _tables(builder: Builder, place: Place, call: Call) -> Iterator[ChunkTable]:
     """Yield a table for each block of a reduce-scatter or all-gather."""
     size = place.layout.size
     longest_chunk = ceil_div(call.length, size)
-    step = max(1, BLOCK_BYTES // call.fold_itemsize // size)
+    step = max(1, (builder.pacing.block_bytes or BLOCK_BYTES) // call.fold_itemsize // size)
     for offset in range(0, longest_chunk, step):
         pieces = ChunkPieces(call.array, call.itemsize, size, range(size), offset, min(step, longest_chunk - offset))
         yield ChunkTable(builder, place, pieces, call.fold_itemsize)

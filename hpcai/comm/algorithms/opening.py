@@ -79,6 +79,8 @@ def carried_bytes(call: Call, ranks: int) -> int:
 
 def agree(builder: Builder, place: Place) -> None:
     """Compare the calls, and carry nothing."""
+    if not builder.opens:
+        return
     nothing = builder.scratch("payload", 0)
     place.on_node(builder, "agree", nothing)
     _exchange(builder, place, Payload(nothing, lambda nodes: nothing))
@@ -102,7 +104,7 @@ def broadcast(builder: Builder, place: Place, call: Call) -> None:
         builder.copy(data, call.array)
     if place.node == root_node:
         place.on_node(builder, "broadcast", data, root=local_root)
-    else:
+    elif builder.opens:
         place.on_node(builder, "agree", data.at(0, 0))
     _exchange(builder, place, Payload(data, lambda nodes: data if root_node in nodes else data.at(0, 0)))
     if place.rank != call.root:
@@ -147,6 +149,9 @@ def _gather(builder: Builder, place: Place, own: Span, slot_bytes: int) -> list[
 
 def _exchange(builder: Builder, place: Place, payload: Payload) -> None:
     """Add the leaders' exchanges, the verdict on the node, and the check."""
+    if not builder.opens:
+        _exchange_data(builder, place, payload)
+        return
     nodes = len(place.layout.nodes)
     if place.local_rank == 0:
         for node, sent, received in rounds(nodes, place.node):
@@ -163,6 +168,23 @@ def _exchange(builder: Builder, place: Place, payload: Payload) -> None:
     if nodes > 1:
         place.on_node(builder, "broadcast", DIGEST._replace(stop=payload.whole.stop))
     builder.check()
+
+
+def _exchange_data(builder: Builder, place: Place, payload: Payload) -> None:
+    """Add the same exchanges without digests, for ranks that have compared their calls."""
+    nodes = len(place.layout.nodes)
+    if place.local_rank == 0:
+        for exchange in rounds(nodes, place.node):
+            leader = place.layout.nodes[exchange.node][0]
+            if exchange.received:
+                own = payload.part(exchange.received)
+                arrived = builder.scratch("inbox", payload.whole.nbytes).at(0, own.nbytes)
+                builder.receive(leader, arrived)
+            if exchange.sent:
+                builder.send(leader, payload.part(exchange.sent))
+            if exchange.received:
+                _take(builder, payload, own, arrived, exchange, nodes)
+    place.on_node(builder, "broadcast", payload.whole)
 
 
 def _take(builder: Builder, payload: Payload, own: Span, arrived: Span, exchange: Round, nodes: int) -> None:

@@ -24,7 +24,8 @@ def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
         _swap_in_place(builder, place.rank, call.array.cut(size, 1))
         return
     row_bytes = call.array.nbytes // size
-    width = min(row_bytes, max(1, BLOCK_BYTES // 4 // size))  # a block lies in scratch memory three times
+    block_bytes = builder.pacing.block_bytes or BLOCK_BYTES
+    width = min(row_bytes, max(1, block_bytes // 4 // size))  # a block lies in scratch memory three times
     for start in range(0, row_bytes, width):
         rows = ChunkPieces(call.array, 1, size, range(size), start, min(width, row_bytes - start))
         _by_node(builder, place, rows, bundled)

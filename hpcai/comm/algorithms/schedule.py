@@ -236,11 +236,13 @@ class Pacing(NamedTuple):
     segment_bytes: the longest message that is folded or forwarded.
     depth: how many segments a rank sends, and receives, ahead of the one that it folds.
     copy_bytes: the longest message that is only stored, if that is more.
+    block_bytes: the longest block that passes through scratch memory; 0 for blocks that suit a CPU's cache.
     """
 
     segment_bytes: int
     depth: int
     copy_bytes: int = 0
+    block_bytes: int = 0
 
     @property
     def longest_copy(self) -> int:
@@ -271,8 +273,10 @@ class Rail(NamedTuple):
 class Builder:
     """Collects the steps of a schedule, and derives their waits. Steps on empty spans are left out."""
 
-    def __init__(self, pacing: Pacing):
+    def __init__(self, pacing: Pacing, opens: bool = True):
+        """opens: whether the schedule compares the ranks' calls; else they have been compared before it runs."""
         self.pacing = pacing
+        self.opens = opens
         self._steps: list[Step] = []
         self._in_flight: list[Send | Receive] = []
         self._free_slots = list(reversed(range(MAX_IN_FLIGHT)))
@@ -346,6 +350,12 @@ class Builder:
         """End all messages in flight."""
         for message in list(self._in_flight):
             self._wait(message)
+
+    def take_steps(self) -> list[Step]:
+        """End all messages, and remove and return the steps so far. The scratch memory stays."""
+        self.wait_for_all()
+        steps, self._steps = self._steps, []
+        return steps
 
     def finish(self, widens: bool) -> Schedule:
         """Return the schedule."""

@@ -104,14 +104,16 @@ _CARRIED = {
 }
 
 
-def build(layout: NodeLayout, rank: int, call: Call, algorithm: str, pacing: Pacing = FABRIC) -> Schedule:
+def build(layout: NodeLayout, rank: int, call: Call, algorithm: str, pacing: Pacing = FABRIC, opens: bool = True) -> Schedule:
     """Return a rank's schedule. On a single node the named algorithms take each rank for a node of its own.
+
+    opens: as for `Builder`.
 
     >>> steps = build(NodeLayout.of_sizes([1, 1]), 0, Call("allreduce", 2, 4), SHORT).steps
     >>> [type(step).__name__ for step in steps]
     ['Copy', 'Receive', 'Send', 'Await', 'Await', 'Compare', 'Fold', 'Check', 'Copy']
     """
-    builder = Builder(pacing)
+    builder = Builder(pacing, opens)
     place = Place(layout, rank)
     if call.array.nbytes == 0:
         opening.agree(builder, place)

@@ -1,8 +1,7 @@
 """Collectives on GPU arrays. A communicator makes its `Device` in its first collective on such an array, on all ranks.
 
-On a node, ranks address each other's GPUs and work there (direct.py): on symmetric arrays in place, on other arrays piece by
-piece through a segment of each rank. Between nodes, and without peer access, pieces go through pinned host memory, and the
-collectives for host arrays carry them.
+The ranks compare their calls in host memory. Then the ranks of one node work in each other's GPU memory (node.py), and ranks on
+several nodes run the CPU's schedules on the GPU executor (executors/gpu.py).
 """
 
 from __future__ import annotations
@@ -10,27 +9,24 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Protocol
 
 import numpy as np
 
-from hpcai import ops
-from hpcai.comm import checks, votes
-from hpcai.comm.algorithms import schedule
-from hpcai.comm.gpu import direct, mpi_aware, nccl, peers, pinned, streams
-from hpcai.comm.gpu import ring as gpu_ring
+from hpcai.comm import checks
+from hpcai.comm.algorithms import node_messages, schedule, table
+from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Schedule
+from hpcai.comm.executors.gpu import GpuExecutor
+from hpcai.comm.gpu import memory, mpi_aware, nccl, peers, pinned, streams
+from hpcai.comm.gpu.direct import NodeCall
+from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
 from hpcai.comm.guard import CallGuard
-from hpcai.comm.levels import Levels
-from hpcai.comm.protocols import SplittableComm
-from hpcai.core.xp import CODES, Array, accumulation_dtype, copy_into, to_host
+from hpcai.comm.protocols import SplittableComm, Transport
+from hpcai.comm.runner import Runner, call_of
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError
-
-WIDE_ELEMENTS = 1 << 24
-"""16-bit arrays are reduced in blocks of this many elements, which bounds the f32 scratch to 64 MiB."""
-
-ELEMENTWISE = ("allreduce", "broadcast")
-"""Collectives that treat all elements alike, so that any slice is a piece."""
+from hpcai.ops.gpu.device import address
 
 
 class DeviceComm(SplittableComm, Protocol):
@@ -40,14 +36,15 @@ class DeviceComm(SplittableComm, Protocol):
     _device: Device | None
     _mixed: bool
 
+    @property
+    def runner(self) -> Runner:
+        """As Communicator.runner."""
+
     def _meet(self, kind: str) -> None:
-        """Wait for all ranks: a barrier inside a call of this kind."""
+        """Wait for the ranks of this node: a barrier inside a call of this kind."""
 
     def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
         """Run a collective on a host array."""
-
-    def levels(self) -> Levels | None:
-        """As Communicator.levels."""
 
     def _agree(self, kind: str, x: Array, op: str = ..., choice: int = ..., problem: None = ..., algorithm: str = ...) -> None:
         """Compare this call with the other ranks'."""
@@ -57,101 +54,94 @@ class DeviceComm(SplittableComm, Protocol):
 
 
 class Device:
-    """Exchanges GPU arrays between the ranks of one communicator."""
+    """Exchanges GPU arrays between the ranks of one communicator.
+
+    peers: the GPUs of this rank's node; None if it is alone there or cannot address them, and then `why` has the reason.
+    mpi_takes_gpus: whether messages leave from GPU memory; equal on all ranks.
+    """
 
     def __init__(self, comm: DeviceComm, xp: Any):
-        """Collective. xp: the arrays' library. If ranks cannot address each other's GPUs, `peers` is None and `why` has the
-        reason.
-        """
+        """Collective. xp: the arrays' library."""
         self.comm, self.xp = comm, xp
-        self.peers, self.why = None, "the hosts share no memory"
-        if os.environ.get("HPCAI_REACH") == "0":
-            self.why = "$HPCAI_REACH says so"
-        elif comm.shares_memory:
-            self.peers, self.why = peers.attach(comm.transport, xp)
-            self._warn_no_peer_access(self.why)
-        self.mpi_takes_gpus = self.peers is None and mpi_aware.takes_gpus(comm.transport)
+        self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport)
+        self.peers, self.why = self._attach()
+        self._node = None if self.peers is None else NodeGpus(self.peers, comm._meet)
+        self._last = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
+        self._executor = GpuExecutor(comm.transport, xp, self._node, self.mpi_takes_gpus, self._last.event)
         self._bounce: pinned.BounceBuffer | None = None
         self._nccl: nccl.Nccl | None = None
-        self._levels: Levels | None = None
-        self._asked_levels = False
 
-    def _two_levels(self) -> Levels | None:
-        """Return the nodes and rails if the ranks of each node address each other's GPUs, else None. The first call is
-        collective.
-        """
-        if not self._asked_levels:
-            levels = self.comm.levels()
-            if levels is not None and levels.rails * levels.nodes < levels.ranks:  # nodes differ
-                levels = None
-            has_peers = levels is not None and device_of(levels.node, self.xp).peers is not None
-            self._levels, self._asked_levels = levels if votes.all_true(self.comm.transport, has_peers) else None, True
-        return self._levels
+    def _attach(self) -> tuple[peers.Peers | None, str]:
+        comm = self.comm
+        if os.environ.get("HPCAI_REACH") == "0":
+            return None, "$HPCAI_REACH says so"
+        node = comm.transport if comm.shares_memory else comm.runner.node_transport
+        if node is None or not (comm.shares_memory or comm.runner.memory is not None):
+            return None, "the hosts share no memory"
+        node_peers, why = peers.attach(node, self.xp)
+        if node_peers is not None and not comm.shares_memory and node_peers.segments() is None:  # schedules need them
+            node_peers, why = None, node_peers.refusal
+        self._warn_no_peer_access(node, why)
+        return node_peers, why
 
-    def _warn_no_peer_access(self, why: str) -> None:
-        if why and self.comm.rank == 0:
-            _print_once(f"GPUs of this node do not reach each other's memory ({why}): arrays go through the hosts, more slowly")
+    def _warn_no_peer_access(self, node: Transport, why: str) -> None:
+        if why and node.rank == 0:
+            way = "MPI" if self.mpi_takes_gpus else "the hosts"
+            _print_once(f"GPUs of this node do not reach each other's memory ({why}): arrays go through {way}, more slowly")
 
-    def publish(self, x: Array) -> None:
-        """Publish the location of `x` to the peers. Call it before the ranks compare their calls of a collective on `x`."""
-        if self.peers is not None:
+    def begin(self, x: Array) -> None:
+        """Begin a collective on `x`, before the ranks compare their calls."""
+        self.xp.cuda.get_current_stream().wait_event(self._last.event)  # the last call may have used another stream
+        if self.peers is not None and self.comm.shares_memory:
             self.peers.publish(x)
 
-    def carry(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
-        """Run the collective on a contiguous 1-d array, after all ranks have compared their calls."""
+    def carry(self, kind: str, flat: Array, op: str, root: int, algorithm: str, is_published: bool = False) -> None:
+        """Run the collective on a contiguous 1-d array, after all ranks have compared their calls.
+
+        is_published: whether `begin` got this array with these values; equal on all ranks.
+        """
+        is_on_node = self.comm.shares_memory and algorithm in ("auto", "node")
         if algorithm == "nccl":
             self._by_nccl(flat, op)
-            return
-        if self.peers is not None and algorithm in ("auto", "node") and self._run_direct(self.peers, kind, flat, op, root):
-            return
-        if kind == "allreduce" and algorithm in ("auto", "hierarchical") and (levels := self._two_levels()) is not None:
-            between_nodes(flat, levels, op, self.comm.size)
-        elif kind == "allreduce" and algorithm in ("auto", "ring") and self.mpi_takes_gpus:
-            gpu_ring.allreduce(flat, self.comm.transport, op, functools.partial(self._synchronize, kind))
-        else:
+        elif is_on_node and self._run_on_node(kind, flat, op, root, is_published):
+            pass
+        elif algorithm == "mpi" or (is_on_node and not self.mpi_takes_gpus):
             self._by_hosts(kind, flat, op, root, algorithm)
-
-    def _run_direct(self, node_peers: peers.Peers, kind: str, flat: Array, op: str, root: int) -> bool:
-        """Let the ranks work on each other's arrays. Return False, with nothing done, if there is no memory for segments."""
-        work = functools.partial(self._run_between_events, node_peers, kind, op=op, root=root, dtype=flat.dtype)
-        if (symmetric := node_peers.published_addresses()) is not None:
-            with node_peers.last.giving(kind):
-                work(symmetric, n=flat.size)
-        elif (segments := node_peers.segments()) is not None:
-            with node_peers.last.giving(kind):
-                self._by_segments(node_peers, segments, kind, flat, work)
         else:
-            self._warn_no_peer_access(node_peers.refusal)
+            call = call_of(kind, flat, op, root, self.comm.size)
+            name = "node" if is_on_node else algorithm
+            program = self._executor.program((call, name), functools.partial(self._schedule, call, name))
+            self._executor.run(program, flat, _real_dtype(flat.dtype), _fold_op(op), kind)
+        self._last.watch(kind)
+
+    def _run_on_node(self, kind: str, flat: Array, op: str, root: int, is_published: bool) -> bool:
+        """Let the ranks work on each other's arrays. Return False, with nothing done, if they cannot."""
+        if self._node is None:
+            return False
+        node_peers, size = self._node.peers, self.comm.size
+        call = NodeCall(kind, size, root, _real_dtype(flat.dtype), _fold_op(op), size if op == "mean" else 1)
+        if is_published and (location := node_peers.common_location()) is not None:
+            self._node.in_place(*location, flat.size, flat.itemsize, call)
+        elif node_peers.segments() is not None:
+            self._node.through_segments(address(flat), flat.size, flat.itemsize, call)
+        else:
+            self._warn_no_peer_access(node_peers.transport, node_peers.refusal)
             return False
         return True
 
-    def _by_segments(
-        self, node_peers: peers.Peers, segments: Sequence[int], kind: str, flat: Array, work: Callable[..., None]
-    ) -> None:
-        """Work on copies of the arrays, piece by piece."""
-        own_segment, address = segments[self.comm.rank], flat.data.ptr  # type: ignore[attr-defined]
-        for piece in self._pieces(kind, flat, peers.SEGMENT_BYTES):
-            ranges = list(_byte_ranges(piece, flat.itemsize))
-            for offset, start, nbytes in ranges:
-                node_peers.copy(own_segment + offset, address + start, nbytes)
-            node_peers.ready.record()
-            self.comm._meet(kind)
-            work(segments, n=sum(part.stop - part.start for part in piece))
-            for offset, start, nbytes in ranges:
-                node_peers.copy(address + start, own_segment + offset, nbytes)
-
-    def _run_between_events(
-        self, node_peers: peers.Peers, kind: str, addresses: Sequence[int], *, n: int, dtype: Any, op: str, root: int
-    ) -> None:
-        """Run the collective after all ranks' arrays are written, and make the stream wait until all ranks have finished it."""
-        node_peers.ready.wait_on_stream()
-        direct.COLLECTIVES[kind](direct.PeerArrays(addresses, self.comm.rank, n, dtype), node_peers, op, root)
-        node_peers.finished.record()
-        self.comm._meet(kind)
-        node_peers.finished.wait_on_stream()
-
-    def _synchronize(self, kind: str) -> None:
-        streams.synchronize(self.xp.cuda.get_current_stream(), self.comm.transport, kind)
+    def _schedule(self, call: Call, algorithm: str) -> Schedule:
+        """Return this rank's schedule, by the algorithm that a host array would take."""
+        rank, pacing = self.comm.rank, self._executor.pacing
+        if algorithm == "node":
+            return node_messages.build(Rail(range(self.comm.size), rank), call, Builder(pacing))
+        runner = self.comm.runner
+        if algorithm == "auto":
+            algorithm = runner.choose(call, with_library=False)
+        built = table.build(runner.layout, rank, call, algorithm, pacing, opens=False)
+        if self._node is not None:
+            return built
+        node, local_rank = runner.layout.locate(rank)
+        return node_messages.replace_steps(built, Rail(runner.layout.nodes[node], local_rank), Builder(pacing))
 
     def _by_nccl(self, flat: Array, op: str) -> None:
         if self._nccl is None:
@@ -159,9 +149,10 @@ class Device:
                 self._nccl = nccl.Nccl(self.comm.transport, self.xp)
             except peers.GpuSetupError as error:
                 raise UsageError(f'algorithm="nccl" is not possible here: {error}; use "auto"') from None
-        self._nccl.allreduce(flat, op)
+        self._nccl.allreduce(flat.view(_real_dtype(flat.dtype)), op)
 
     def _by_hosts(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
+        """Run the collective for host arrays on pieces in pinned memory: in a node's shared memory, or by MPI_Allreduce."""
         if self._bounce is None:
             halves = [self.comm.symmetric_empty(pinned.HALF_BYTES, np.uint8) for _ in range(2)]
             self._bounce = pinned.BounceBuffer(self.comm.transport, self.xp, halves)
@@ -170,11 +161,17 @@ class Device:
         def work(x: Array) -> None:
             self.comm._collective(kind, x.reshape(rows), op, root, algorithm)
 
-        self._bounce.carry(flat, self._pieces(kind, flat, pinned.HALF_BYTES), work, kind)
+        parts = 1 if kind in ELEMENTWISE else self.comm.size
+        self._bounce.carry(flat, list(schedule.pieces(flat.size, parts, pinned.HALF_BYTES // flat.itemsize)), work, kind)
 
-    def _pieces(self, kind: str, flat: Array, max_bytes: int) -> list[list[slice]]:
-        max_elements = max_bytes // flat.itemsize
-        return list(schedule.pieces(flat.size, 1 if kind in ELEMENTWISE else self.comm.size, max_elements))
+
+def _fold_op(op: str) -> str:
+    return "sum" if op in ("", "mean") else op
+
+
+def _real_dtype(dtype: np.dtype) -> np.dtype:
+    """Return the dtype that kernels fold: complex numbers are summed as pairs of floats."""
+    return np.dtype(f"f{dtype.itemsize // 2}") if dtype.kind == "c" else dtype
 
 
 def device_of(comm: DeviceComm, xp: Any) -> Device:
@@ -189,40 +186,75 @@ def collective(comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: in
     """Compare a call, whose arguments are valid on this rank, with the other ranks' calls, and run it."""
     if comm.size == 1:
         return
-    in_pairs = x.dtype.kind == "c" and kind == "allreduce" and op != "prod"
-    has_kernel = not op or in_pairs or x.dtype in CODES or x.dtype == bool
-    if not has_kernel or (op == "mean" and x.dtype.kind == "i"):  # that sum may overflow (see checks.integer_mean_into)
-        _on_host_copy(comm, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
+    if x.dtype.kind == "c" and op == "prod":  # no kernel multiplies complex numbers
+        _on_host_copy(comm, xp, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
         return
     if comm._device is None and not comm._mixed:
         comm._agree(kind, x, op, root, None, algorithm)
     if not comm._mixed:
-        flat = checks.flat(x).view(f"f{x.itemsize // 2}") if in_pairs else checks.flat(x)
-        reducible, device = checks.reducible_copy(flat, op), device_of(comm, xp)
-        device.publish(reducible)
+        device = device_of(comm, xp)
+        flat = _aligned(xp, checks.flat(x)) if op else checks.flat(x)
+        device.begin(flat)
         comm._agree(kind, x, op, root, None, algorithm)
     if comm._mixed:
-        _on_host_copy(comm, kind, x, op, root, algorithm)
+        _on_host_copy(comm, xp, kind, x, op, root, algorithm)
         return
-    if flat.size:
-        with comm.guard.nested():
-            device.carry(kind, reducible, op, root, algorithm)
-    if reducible is not flat:
-        flat[...] = reducible.astype(flat.dtype)
+    if not flat.size:
+        return
+    with comm.guard.nested():
+        if op and flat.dtype.kind in "biu":
+            _reduce_integers(device, kind, flat, op, algorithm)
+        else:
+            device.carry(kind, flat, op, int(root), algorithm, is_published=True)
+    if address(flat) != address(x):
+        memory.copy(xp, address(x), address(flat), x.nbytes)
 
 
-def _on_host_copy(comm: DeviceComm, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-    """Run the collective on a host copy: for a mean of integers, a dtype without a GPU kernel, or if only some ranks' arrays are
-    on GPUs.
-    """
-    host_copy = to_host(x.T).T if checks.is_fortran(x) else to_host(x)
+def _aligned(xp: Any, flat: Array) -> Array:
+    """Return the array, or a copy if its address is no multiple of its itemsize."""
+    if address(flat) % flat.itemsize == 0:
+        return flat
+    aligned: Array = xp.empty(flat.size, flat.dtype)
+    memory.copy(xp, address(aligned), address(flat), flat.nbytes)
+    return aligned
+
+
+def _reduce_integers(device: Device, kind: str, flat: Array, op: str, algorithm: str, is_published: bool = True) -> None:
+    """Reduce integers or bools as int32 or int64, for which there are kernels. Sums and products wrap alike in all of them."""
+    if flat.itemsize < 4:
+        wide = flat.astype(np.int64 if op == "mean" else np.int32)  # so that a mean's sum does not overflow
+        device.carry(kind, wide, op, 0, algorithm)
+        flat[...] = wide
+    elif op == "mean":
+        sum_up = functools.partial(_reduce_integers, device, kind, op="sum", algorithm=algorithm, is_published=False)
+        checks.integer_mean_into(flat, device.comm.size, sum_up)
+    elif flat.dtype.kind == "u" and op in ("max", "min"):
+        signed = flat.view(f"i{flat.itemsize}")
+        sign_bit = np.iinfo(signed.dtype).min  # flipping it keeps the order
+        signed ^= sign_bit
+        device.carry(kind, signed, op, 0, algorithm)
+        signed ^= sign_bit
+    else:
+        device.carry(kind, flat.view(f"i{flat.itemsize}"), op, 0, algorithm, is_published)
+
+
+def _on_host_copy(comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
+    """Run the collective on a pinned copy: for a product of complex numbers, or if only some ranks' arrays are on GPUs."""
+    raw = pinned.empty(xp, x.nbytes)
+    host_copy = np.ndarray(x.shape, x.dtype, raw, order="F" if checks.is_fortran(x) else "C")
+
+    def copy(to: Array, source: Array) -> None:
+        memory.copy(xp, address(to), address(source), x.nbytes)
+        streams.synchronize(xp.cuda.get_current_stream().record(), comm.transport, kind)
+
+    copy(raw, x)
     with comm.guard.nested():
         comm._collective(kind, host_copy, op, root, algorithm)
-    copy_into(x, host_copy)
+    copy(x, raw)
 
 
 def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: Any) -> Array | None:
-    """Return a symmetric GPU array, or an ordinary GPU array if the ranks cannot address each other's GPUs.
+    """Return a symmetric GPU array, or an ordinary GPU array unless all ranks can address each other's GPUs.
 
     Return None, with nothing done, if other ranks ask for a host array.
     """
@@ -234,36 +266,8 @@ def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: An
         if comm._mixed:
             return None
     node_peers = None if comm.size == 1 else device_of(comm, xp).peers
-    symmetric = None if node_peers is None else node_peers.empty(shape, dtype)
+    symmetric = node_peers.empty(shape, dtype) if node_peers is not None and comm.shares_memory else None
     return xp.empty(shape, dtype) if symmetric is None else symmetric
-
-
-def _byte_ranges(piece: Sequence[slice], itemsize: int) -> Any:
-    """Yield for each slice of a piece, in bytes: its offset in the packed piece, its start in the array, and its length."""
-    offset = 0
-    for part in piece:
-        nbytes = (part.stop - part.start) * itemsize
-        yield offset, part.start * itemsize, nbytes
-        offset += nbytes
-
-
-def between_nodes(x: Array, levels: Levels, op: str, ranks: int) -> None:
-    """Reduce as algorithms/hierarchical.py does: reduce-scatter on each node, all-reduce along each rail, all-gather on each
-    node.
-
-    16-bit values go as f32 and are rounded once.
-    """
-    fold_op = "sum" if op == "mean" else op
-    is_narrow = accumulation_dtype(x.dtype) != x.dtype
-    for block in gpu_ring.segments(x, schedule.ceil_div(x.size, WIDE_ELEMENTS) if is_narrow else 1):
-        wide = block.astype(accumulation_dtype(block.dtype), copy=False)
-        own = levels.node.reduce_scatter(wide, fold_op)
-        levels.rail.allreduce(own, fold_op)
-        if op == "mean":
-            ops.divide_into(own, ranks)
-        levels.node.allgather(wide)
-        if wide is not block:
-            block[...] = wide.astype(block.dtype)
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""Collectives of arrays in memory that every rank addresses, as on GPUs with peer access. Each rank handles its own chunk.
+"""Collectives of arrays in memory that every rank addresses, as on GPUs with peer access. A rank launches one kernel.
 
 Chunks are folded in the order of the ranks, so the result has the same bytes as on CPUs. All other ranks' arrays must be written
 before a rank begins, and all ranks must have finished before any rank reads its array.
@@ -6,96 +6,86 @@ before a rank begins, and all ranks must have finished before any rank reads its
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
-from hpcai import ops
 from hpcai.comm.algorithms import schedule
 from hpcai.core.xp import Array
-
-
-class AddressSpace(Protocol):
-    """Memory that is accessed by address."""
-
-    def view(self, address: int, shape: tuple[int, ...], dtype: Any) -> Array:
-        """Return an array at an address."""
-
-    def copy(self, to: int, source: int, nbytes: int) -> None:
-        """Copy between addresses."""
-
-    def scratch(self, nbytes: int) -> Any:
-        """Return memory that is private to this rank; its `ptr` is the address."""
+from hpcai.ops.gpu import collective_launches as kernels
 
 
 class PeerArrays(NamedTuple):
-    """One array of `n` elements on each rank. addresses: by rank. rank: this rank."""
+    """One array of `n` elements on each rank.
 
-    addresses: Sequence[int]
-    rank: int
+    bases: an address for each rank, on this rank's GPU.
+    offset: from a rank's base to its array, in bytes.
+    rank: this rank.
+    """
+
+    bases: Array
+    offset: int
     n: int
+    itemsize: int
+    rank: int
+
+    def chunk(self, owners: int) -> tuple[int, int]:
+        """Return the offset and the bytes of this rank's chunk, if the first so many ranks own one."""
+        if self.rank >= owners:
+            return self.offset, 0
+        part = schedule.split(self.n, owners, self.rank)
+        return self.offset + part.start * self.itemsize, (part.stop - part.start) * self.itemsize
+
+
+class NodeCall(NamedTuple):
+    """A collective among the ranks of a node.
+
+    owners: the first so many ranks own the chunks.
+    root: a local rank.
+    dtype, op, divisor: of the folds.
+    """
+
+    kind: str
+    owners: int
+    root: int
     dtype: np.dtype
-
-    def chunk(self, rank: int) -> tuple[int, int]:
-        """Return the start and the length of a rank's chunk, in bytes."""
-        part = schedule.split(self.n, len(self.addresses), rank)
-        return part.start * self.dtype.itemsize, (part.stop - part.start) * self.dtype.itemsize
-
-    def others(self) -> Iterator[int]:
-        """Return the other ranks, beginning with the next rank, so that each rank begins with a different peer."""
-        ranks = len(self.addresses)
-        return ((self.rank + step) % ranks for step in range(1, ranks))
+    op: str
+    divisor: int = 1
 
 
-def allreduce(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
+def allreduce(arrays: PeerArrays, call: NodeCall) -> None:
     """Fold this rank's chunk from all arrays, and write it to all. Cost: P reads and P writes of every element, in all."""
-    _reduce(parts, memory, op, range(len(parts.addresses)))
+    _reduce(arrays, call, range(arrays.bases.size))
 
 
-def reduce_scatter(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
+def reduce_scatter(arrays: PeerArrays, call: NodeCall) -> None:
     """Fold this rank's chunk from all arrays into its own. Cost: P reads and one write of every element."""
-    _reduce(parts, memory, op, [parts.rank])
+    _reduce(arrays, call, range(arrays.rank, arrays.rank + 1))
 
 
-def _reduce(parts: PeerArrays, memory: AddressSpace, op: str, to: Sequence[int]) -> None:
-    start, nbytes = parts.chunk(parts.rank)
-    if nbytes:
-        chunks = [memory.view(address + start, (nbytes // parts.dtype.itemsize,), parts.dtype) for address in parts.addresses]
-        divisor = len(chunks) if op == "mean" else 1
-        ops.fold_ranks_into([chunks[rank] for rank in to], chunks, "sum" if op == "mean" else op, divisor)
+def _reduce(arrays: PeerArrays, call: NodeCall, targets: range) -> None:
+    kernels.fold_ranks(arrays.bases, targets, *arrays.chunk(call.owners), call.dtype, call.op, call.divisor)
 
 
-def allgather(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
+def allgather(arrays: PeerArrays, call: NodeCall) -> None:
     """Write this rank's chunk into all other arrays."""
-    start, nbytes = parts.chunk(parts.rank)
-    for rank in parts.others():
-        memory.copy(parts.addresses[rank] + start, parts.addresses[parts.rank] + start, nbytes)
+    kernels.spread(arrays.bases, arrays.rank, *arrays.chunk(call.owners))
 
 
-def broadcast(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
-    """Fetch this rank's chunk from the root and write it to the others, so that the root sends the array once only."""
-    start, nbytes = parts.chunk(parts.rank)
-    if parts.rank != root:
-        memory.copy(parts.addresses[parts.rank] + start, parts.addresses[root] + start, nbytes)
-    for rank in parts.others():
-        if rank != root:
-            memory.copy(parts.addresses[rank] + start, parts.addresses[parts.rank] + start, nbytes)
+def broadcast(arrays: PeerArrays, call: NodeCall) -> None:
+    """Fetch this rank's chunk from the root and write it to the others, so that the root sends the array about once only."""
+    others = arrays.bases.size - 1
+    if arrays.rank != call.root:
+        among_others = arrays._replace(rank=arrays.rank - (arrays.rank > call.root))
+        kernels.spread(arrays.bases, call.root, *among_others.chunk(others))
 
 
-def alltoall(parts: PeerArrays, memory: AddressSpace, op: str, root: int) -> None:
+def alltoall(arrays: PeerArrays, call: NodeCall) -> None:
     """Swap rows with all others in place: of the two rows that a pair of ranks swaps, each rank swaps one half."""
-    for rank in parts.others():
-        start, nbytes = parts.chunk(rank)
-        half = nbytes // 2
-        begin, length = (0, half) if parts.rank < rank else (half, nbytes - half)
-        own_half = parts.addresses[parts.rank] + start + begin
-        peer_half = parts.addresses[rank] + parts.chunk(parts.rank)[0] + begin
-        scratch = memory.scratch(length)
-        for to, source in ((scratch.ptr, own_half), (own_half, peer_half), (peer_half, scratch.ptr)):
-            memory.copy(to, source, length)
+    kernels.swap_rows(arrays.bases, arrays.rank, arrays.offset, arrays.n * arrays.itemsize // arrays.bases.size)
 
 
-Collective = Callable[[PeerArrays, AddressSpace, str, int], None]
+Collective = Callable[[PeerArrays, NodeCall], None]
 COLLECTIVES: dict[str, Collective] = {run.__name__: run for run in (allreduce, reduce_scatter, allgather, broadcast, alltoall)}
-"""The collectives by name. The last two arguments are the call's op and root."""
+"""The collectives by name."""

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from hpcai.comm import votes
-from hpcai.comm.gpu import streams
+from hpcai.comm.gpu import memory, streams
 from hpcai.comm.protocols import ALIGNMENT, Transport
 from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.core.xp import Array
@@ -73,10 +73,11 @@ class _Query:
 
 
 class GpuBlock(NamedTuple):
-    """One allocation of `stride` bytes per rank, with each part's address in this process."""
+    """One allocation of `stride` bytes per rank, with each part's address in this process. bases: the same, for kernels."""
 
     addresses: Sequence[int]
     stride: int
+    bases: Array
 
 
 class RankEvents:
@@ -114,7 +115,7 @@ class RankEvents:
 
 
 class Peers:
-    """The GPUs' memory of a communicator whose ranks are all on one node."""
+    """The GPUs' memory of the ranks of one node."""
 
     def __init__(self, transport: Transport, xp: Any, board: Array):
         """board: shared host memory with a column per rank: the location of its array, and whether the rank has released its
@@ -126,13 +127,12 @@ class Peers:
             run_on_all(transport, partial(self._enable_access, transport.exchange(run_on_all(transport, xp.cuda.get_device_id))))
         self._locations, self._board = board[0], board
         self.ready, self.finished = (RankEvents(transport, xp, self.one_process) for _ in range(2))
-        self.last = streams.WatchedWork(transport, xp.cuda.Event(disable_timing=True))
         self.pool = BlockPool(transport, self._allocate, self._give_back)
         self._mapped, self._own = set[int](), set[int]()
-        self._segments: Sequence[int] | None = None
+        self._segments: GpuBlock | None = None
         self._asked_segments = False
         events = [] if self.one_process else [*self.ready.others, *self.finished.others]
-        leave = partial(_release, self.cuda, board, transport.rank, events, self._mapped, self._own)
+        leave = partial(_release, self.cuda, board, transport.rank, events, self._mapped, self._own, self.pool.blocks)
         weakref.finalize(self, streams.defer_cleanup, leave).atexit = False
         self.refusal = ""
 
@@ -142,11 +142,11 @@ class Peers:
             if not enable_peer_access(self.xp, peer):
                 raise RuntimeError(f"GPU {devices[self.transport.rank]} has no peer access to GPU {peer}")
 
-    def segments(self) -> Sequence[int] | None:
-        """Return the addresses of all ranks' segments; None if the GPUs lack memory, with the reason in `refusal`. Collective."""
+    def segments(self) -> GpuBlock | None:
+        """Return the block of all ranks' segments; None if the GPUs lack memory, with the reason in `refusal`. Collective."""
         if not self._asked_segments:
             taken = self.pool.take(SEGMENT_BYTES)
-            self._segments, self._asked_segments = None if taken is None else taken[1].addresses, True
+            self._segments, self._asked_segments = None if taken is None else taken[1], True
         return self._segments
 
     def prove(self) -> None:
@@ -165,7 +165,7 @@ class Peers:
             events.wait_on_host(self.transport)
             events.wait_on_stream()
             for rank, address in enumerate(block.addresses):
-                self.copy(seen.ctypes.data + rank, address, 1)
+                memory.copy(self.xp, seen.ctypes.data + rank, address, 1)
             self.xp.cuda.get_current_stream().synchronize()
             if seen.tolist() != [rank % 251 + 1 for rank in range(self.transport.size)]:
                 raise RuntimeError("what other ranks wrote does not arrive in mapped memory")
@@ -187,35 +187,23 @@ class Peers:
     def view(self, address: int, shape: tuple[int, ...], dtype: Any, owner: object = None) -> Array:
         """Return an array at an address in any rank's memory."""
         nbytes = math.prod(shape) * np.dtype(dtype).itemsize
-        memory = self.xp.cuda.UnownedMemory(address, nbytes, owner, self.xp.cuda.get_device_id())
-        array: Array = self.xp.ndarray(shape, dtype, self.xp.cuda.MemoryPointer(memory, 0))
+        unowned = self.xp.cuda.UnownedMemory(address, nbytes, owner, self.xp.cuda.get_device_id())
+        array: Array = self.xp.ndarray(shape, dtype, self.xp.cuda.MemoryPointer(unowned, 0))
         return array
-
-    def copy(self, to: int, source: int, nbytes: int) -> None:
-        """Copy between addresses, on the current stream."""
-        if nbytes:
-            stream = self.xp.cuda.get_current_stream().ptr
-            self.cuda.memcpyAsync(to, source, nbytes, self.cuda.memcpyDefault, stream)
-
-    def scratch(self, nbytes: int) -> Any:
-        """Return memory that is private to this rank; its `ptr` is the address."""
-        return self.xp.cuda.alloc(nbytes)
 
     def publish(self, x: Array) -> None:
         """Before the hosts meet, publish the location of this rank's array, and record the event after which its values are
         valid.
         """
-        self.xp.cuda.get_current_stream().wait_event(self.last.event)  # the last collective may have used another stream
         self._locations[self.transport.rank] = self._locate(x.data.ptr) if x.size else 0  # type: ignore[attr-defined]
         self.ready.record()
 
-    def published_addresses(self) -> list[int] | None:
-        """After the hosts have met, return the addresses of all ranks' arrays; None if any array is not symmetric."""
-        locations = self._locations.tolist()
-        if 0 in locations:
+    def common_location(self) -> tuple[GpuBlock, int] | None:
+        """After the hosts have met, return the block and offset of the ranks' arrays; None unless they are the same on all."""
+        location, *others = self._locations.tolist()
+        if location == 0 or any(other != location for other in others):
             return None
-        blocks = [self.pool.blocks[location >> OFFSET_BITS] for location in locations]
-        return [block.addresses[r] + locations[r] % (1 << OFFSET_BITS) for r, block in enumerate(blocks)]
+        return self.pool.blocks[location >> OFFSET_BITS], location % (1 << OFFSET_BITS)
 
     def _locate(self, address: int) -> int:
         for number, block in self.pool.blocks.items():
@@ -231,14 +219,17 @@ class Peers:
             own[0] = self.cuda.malloc(stride)
             return own[0] if self.one_process else self.cuda.ipcGetMemHandle(own[0])
 
-        def map_peers(names: list[Any]) -> list[int]:
+        def map_peers(names: list[Any]) -> GpuBlock:
             for rank, name in enumerate(names):
                 if rank != own_rank and not self.one_process:
                     mapped.append(self.cuda.ipcOpenMemHandle(name))
-            return names if self.one_process else [*mapped[:own_rank], own[0], *mapped[own_rank:]]
+            addresses = names if self.one_process else [*mapped[:own_rank], own[0], *mapped[own_rank:]]
+            bases = self.xp.asarray(np.array(addresses, np.uint64))
+            self.xp.cuda.get_current_stream().synchronize()  # collectives may use other streams
+            return GpuBlock(addresses, stride, bases)
 
         try:
-            addresses = run_on_all(
+            block = run_on_all(
                 self.transport, partial(map_peers, self.transport.exchange(run_on_all(self.transport, allocate_own)))
             )
         except GpuSetupError as error:
@@ -247,7 +238,7 @@ class Peers:
             return None
         self._mapped.update(mapped)
         self._own.add(own[0])
-        return GpuBlock(addresses, stride)
+        return block
 
     def _give_back(self, numbers: Sequence[int]) -> None:
         addresses = [address for number in numbers for address in self.pool.blocks[number].addresses]
@@ -274,8 +265,11 @@ class _GpuArrayOwner:
         self.peers = peers
 
 
-def _release(cuda: Any, board: Array, rank: int, events: list[int], mapped: set[int], own: set[int]) -> bool:
-    """Unmap the peers' memory of a collected communicator, and free its own. Return False while peers may still map it."""
+def _release(cuda: Any, board: Array, rank: int, events: list[int], mapped: set[int], own: set[int], blocks: object) -> bool:
+    """Unmap the peers' memory of a collected communicator, and free its own. Return False while peers may still map it.
+
+    blocks: are kept until then, since queued kernels may read their tables.
+    """
     while events:
         cuda.eventDestroy(events.pop())
     while mapped:
@@ -291,10 +285,10 @@ def _release(cuda: Any, board: Array, rank: int, events: list[int], mapped: set[
 def attach(transport: Transport, xp: Any) -> tuple[Peers | None, str]:
     """Return the Peers of this transport's ranks and "", or None and the reason why there is no peer access. Collective."""
     streams.run_cleanups()
-    memory = transport.shared(ALIGNMENT)
-    if memory is None:
+    shared = transport.shared(ALIGNMENT)
+    if shared is None:
         return None, "the hosts share no memory"
-    board = memory.view(np.int64)[: 2 * transport.size].reshape(2, transport.size)
+    board = shared.view(np.int64)[: 2 * transport.size].reshape(2, transport.size)
     try:
         peers = Peers(transport, xp, board)
         peers.prove()

@@ -4,16 +4,73 @@ from __future__ import annotations
 
 import contextlib
 import weakref
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import numpy as np
+
+from hpcai.comm.gpu import memory as gpu_memory
 from hpcai.comm.gpu import streams
 from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array
 
 HALF_BYTES = 8 << 20
 """The bytes of a piece. The buffer has two halves, for the piece in flight and for the next piece."""
+
+UPLOADS = 3
+"""So many messages may be on their way from pinned memory to the GPU."""
+
+
+def empty(xp: Any, nbytes: int) -> Array:
+    """Return bytes from cupy's pool of pinned memory. Keep them until the copies that use them have ended."""
+    return np.frombuffer(xp.cuda.alloc_pinned_memory(max(1, nbytes)), np.uint8, nbytes)
+
+
+class Staging:
+    """Pinned copies of a schedule's messages, for a transport that takes no GPU addresses.
+
+    Uploads are queued on the current stream. Downloads have a stream of their own, so that both directions run at once.
+    """
+
+    def __init__(self, transport: Transport, xp: Any):
+        self._transport, self._xp = transport, xp
+        self._down = xp.cuda.Stream(non_blocking=True)
+        self._downloaded = xp.cuda.Event(disable_timing=True)
+        self._rooms: dict[int, Array] = {}
+        self._uploads: deque[tuple[Any, Array]] = deque()
+        self._events = deque(xp.cuda.Event(disable_timing=True) for _ in range(UPLOADS))
+        for event in self._events:
+            streams.keep_after(self, event, self._uploads)
+
+    def download(self, source: int, nbytes: int, activity: str) -> Array:
+        """Return a copy of GPU memory that no queued work writes."""
+        copy = empty(self._xp, nbytes)
+        gpu_memory.copy(self._xp, _address(copy), source, nbytes, self._down)
+        self._downloaded.record(self._down)
+        streams.synchronize(self._downloaded, self._transport, activity)
+        return copy
+
+    def room(self, slot: int, nbytes: int) -> Array:
+        """Return the memory in which this slot receives."""
+        self._rooms[slot] = empty(self._xp, nbytes)
+        return self._rooms[slot]
+
+    def upload(self, slot: int, to: int, activity: str) -> None:
+        """Queue the copy of what this slot has received."""
+        self.release(activity, keep=UPLOADS - 1)
+        received = self._rooms.pop(slot)
+        self._events.rotate()
+        self._uploads.append((self._events[0], received))
+        gpu_memory.copy(self._xp, to, _address(received), received.nbytes)
+        self._events[0].record()
+
+    def release(self, activity: str, keep: int = 0) -> None:
+        """Wait for all but the last `keep` uploads, and return their memory to the pool."""
+        while len(self._uploads) > keep:
+            streams.synchronize(self._uploads[0][0], self._transport, activity)
+            self._uploads.popleft()
 
 
 class Pinned:

@@ -12,6 +12,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm.protocols import Transport
@@ -64,16 +65,25 @@ def is_done(work: Pollable) -> bool:
 def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: float = 0.0) -> None:
     """Wait on the host for a stream or an event. activity: names the collective in the error.
 
+    Messages in flight move meanwhile.
+
     Raises: StallError after `limit_s`, by default the transport's timeout; CUDARuntimeError at once if the GPU has failed.
     """
     for _ in range(POLLS):
         if is_done(work):
             return
+        _move_messages(transport)
     with timeouts.TimedWait(transport) as wait:
         while not is_done(work):
             if wait.seconds() > (limit_s or transport.timeout_s):
                 raise gpu_stalled(transport, activity, limit_s)
+            _move_messages(transport)
             time.sleep(NAP_S)
+
+
+def _move_messages(transport: Transport) -> None:
+    if transport.under_way is not None and transport.under_way[0]:
+        transport.progress()
 
 
 def gpu_stalled(transport: Transport, activity: str, limit_s: float = 0.0) -> StallError:
@@ -149,6 +159,24 @@ def run_cleanups() -> None:
                 _cleanups.append(call)
 
 
+def keep_until(event: Any, used: object) -> None:
+    """Keep memory that queued work uses until the GPU has reached the event.
+
+    cupy hands freed memory out again at once: pinned memory to anybody, and GPU memory to the stream that allocated it.
+    """
+    run_cleanups()
+    defer_cleanup(partial(_is_unused, event, used))
+
+
+def keep_after(owner: object, event: Any, used: object) -> None:
+    """As `keep_until`, from the time at which `owner` is collected."""
+    weakref.finalize(owner, defer_cleanup, partial(_is_unused, event, used)).atexit = False
+
+
+def _is_unused(event: Any, used: object) -> bool:
+    return bool(event.done)
+
+
 class WatchedWork:
     """The latest GPU work of one kind, such as a communicator's collectives, for which a thread enforces the timeout.
 
@@ -176,6 +204,11 @@ class WatchedWork:
             self.event.record(stream)
         finally:
             self._is_queued = True
+
+    def watch(self, activity: str) -> None:
+        """Watch the work that has been queued on the current stream."""
+        with self.giving(activity):
+            pass
 
     def forgive(self, seconds: float) -> None:
         """Extend the timeout by the seconds for which the job was suspended."""

@@ -1,0 +1,174 @@
+"""Turns a schedule into what the GPU executor does: it joins `Pack`s, and derives the host's waits for the GPU.
+
+Folds, copies and the collectives of a node are queued on one stream, in order. MPI knows nothing of streams. So before a message
+starts, the host waits for the last queued step that touches its bytes, and for nothing later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.comm.algorithms.schedule import ARRAY, SCRATCH, Await, Copy, Fold, OnNode, Pack, Receive, Send, Span, Step
+
+
+class Copies(NamedTuple):
+    """Copies from one buffer to one buffer that do not depend on each other, for one kernel.
+
+    out, source: include all that they write and read.
+    spans: (count, 3) int64: a copy's offset in the buffer of `out`, its offset in that of `source`, and its bytes there.
+    longest: the most bytes of a copy.
+    cast: as `cast_of` returns it.
+    """
+
+    out: Span
+    source: Span
+    spans: Any
+    longest: int
+    cast: str
+
+
+class Upload(NamedTuple):
+    """Queue the copy of the message that this slot has received in pinned memory."""
+
+    slot: int
+    span: Span
+
+
+class Record(NamedTuple):
+    """Record an event on the stream."""
+
+
+class AwaitGpu(NamedTuple):
+    """Wait on the host for the oldest event that it has not waited for."""
+
+
+Action = Send | Receive | Await | Fold | Copy | OnNode | Copies | Upload | Record | AwaitGpu
+
+
+class _Access(NamedTuple):
+    """What queued work reads and writes. after: the number of actions up to and including it."""
+
+    after: int
+    reads: Sequence[Span]
+    writes: Sequence[Span]
+
+
+EVERYTHING = (Span(ARRAY, 0, 1 << 62), Span(SCRATCH, 0, 1 << 62))
+"""What the work before the call may have touched."""
+
+
+def plan(steps: Iterable[Step], is_staged: bool) -> list[Action]:
+    """Return the actions for the steps of a schedule without an opening. is_staged: messages pass through pinned memory.
+
+    >>> first, second = Span(ARRAY, 0, 8), Span(ARRAY, 8, 16)
+    >>> steps = [Fold(first, first, first, 1), Fold(second, second, second, 1), Send(0, 1, first), Await(0)]
+    >>> [type(action).__name__ for action in plan(steps, is_staged=False)]
+    ['Fold', 'Record', 'Fold', 'AwaitGpu', 'Send', 'Await']
+    """
+    actions = _join_packs(steps)
+    return _with_waits(_with_uploads(actions) if is_staged else actions, is_staged)
+
+
+def cast_of(copy: Copy) -> str:
+    """Return "widen" or "narrow" if a copy converts between 16-bit floats and f32; else an empty string."""
+    if copy.out.nbytes == copy.source.nbytes:
+        return ""
+    return "widen" if copy.out.nbytes > copy.source.nbytes else "narrow"
+
+
+class _Batch:
+    """The copies of consecutive `Pack`s. No two of these write the same bytes unless a step between them reads those."""
+
+    def __init__(self, copies: list[Copy]):
+        self.copies = copies
+        self.cast = cast_of(copies[0])
+        self.out = _hull([copy.out for copy in copies])
+        self.source = _hull([copy.source for copy in copies])
+
+    def absorb(self, later: _Batch) -> bool:
+        """Add the copies of a later batch if one kernel can do both. Return whether it can."""
+        is_alike = (self.out.buffer, self.source.buffer, self.cast) == (later.out.buffer, later.source.buffer, later.cast)
+        if not is_alike or later.source.overlaps(self.out) or later.out.overlaps(self.source):
+            return False
+        self.copies += later.copies
+        self.out = _hull([self.out, later.out])
+        self.source = _hull([self.source, later.source])
+        return True
+
+    def action(self) -> Copy | Copies:
+        """Return the action that does all copies."""
+        if len(self.copies) == 1:
+            return self.copies[0]
+        spans = np.array([(out.start, source.start, source.nbytes) for out, source in self.copies], np.int64)
+        return Copies(self.out, self.source, spans, int(spans[:, 2].max()), self.cast)
+
+
+def _hull(spans: Sequence[Span]) -> Span:
+    return Span(spans[0].buffer, min(span.start for span in spans), max(span.stop for span in spans))
+
+
+def _join_packs(steps: Iterable[Step]) -> Iterator[Action]:
+    """Join consecutive `Pack`s, of which a schedule has one for each node. `Await`s among them move to the front."""
+    batch = None
+    for step in steps:
+        if isinstance(step, Pack):
+            later = _Batch(copies) if (copies := list(step.copies())) else None
+            if later is not None and (batch is None or not batch.absorb(later)):
+                if batch is not None:
+                    yield batch.action()
+                batch = later
+            continue
+        if batch is not None and not isinstance(step, Await):
+            yield batch.action()
+            batch = None
+        assert isinstance(step, Send | Receive | Await | Fold | Copy | OnNode)
+        yield step
+    if batch is not None:
+        yield batch.action()
+
+
+def _with_uploads(actions: Iterable[Action]) -> Iterator[Action]:
+    received: dict[int, Span] = {}
+    for action in actions:
+        yield action
+        if isinstance(action, Receive):
+            received[action.slot] = action.span
+        elif isinstance(action, Await) and action.slot in received:
+            yield Upload(action.slot, received.pop(action.slot))
+
+
+def _with_waits(unordered: Iterable[Action], is_staged: bool) -> list[Action]:
+    actions: list[Action] = []
+    queued = [_Access(0, (), EVERYTHING)]  # the work that the host has not waited for
+    records = set()
+    for action in unordered:
+        if isinstance(action, Send) or (isinstance(action, Receive) and not is_staged):
+            needed = _needed_by(action, queued)
+            if needed:
+                records.add(queued[needed - 1].after)
+                del queued[:needed]
+                actions.append(AwaitGpu())
+        actions.append(action)
+        match action:
+            case Fold(out, left, right):
+                queued.append(_Access(len(actions), (left, right), (out,)))
+            case Copy(out, source) | Copies(out, source):
+                queued.append(_Access(len(actions), (source,), (out,)))
+            case OnNode(span=span) | Upload(span=span):
+                queued.append(_Access(len(actions), (), (span,)))
+    for position in sorted(records, reverse=True):
+        actions.insert(position, Record())
+    return actions
+
+
+def _needed_by(message: Send | Receive, queued: Sequence[_Access]) -> int:
+    """Return how many of the queued steps must have ended before the message starts."""
+    for count in range(len(queued), 0, -1):
+        _, reads, writes = queued[count - 1]
+        touched = writes if isinstance(message, Send) else (*reads, *writes)
+        if any(map(message.span.overlaps, touched)):
+            return count
+    return 0

@@ -1,0 +1,30 @@
+"""GPU memory by its addresses: what transports get, and copies."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hpcai.core.xp import Array
+from hpcai.ops.gpu import device
+
+
+class DeviceBytes:
+    """GPU memory with the interface of a host array that transports expect. Only for a CUDA-aware MPI."""
+
+    def __init__(self, address: int, nbytes: int, owner: object):
+        """owner: keeps the memory alive, for as long as the transport keeps this object."""
+        self.__array_interface__ = {"data": (address, False)}
+        self.nbytes = nbytes
+        self._owner = owner
+
+    @classmethod
+    def of(cls, x: Array) -> DeviceBytes:
+        """Return the memory of a contiguous GPU array."""
+        return cls(device.address(x), x.nbytes, x)
+
+
+def copy(xp: Any, to: int, source: int, nbytes: int, stream: Any = None) -> None:
+    """Queue a copy between addresses of GPUs or of pinned memory, by default on the current stream."""
+    if nbytes:
+        runtime = xp.cuda.runtime
+        runtime.memcpyAsync(to, source, nbytes, runtime.memcpyDefault, (stream or xp.cuda.get_current_stream()).ptr)

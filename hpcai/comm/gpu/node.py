@@ -1,0 +1,103 @@
+"""Collectives among the GPUs of one node. The hosts meet and queue work; they never wait for a GPU.
+
+Symmetric arrays are worked on in place. Other memory passes through a segment of each rank, piece by piece.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from hpcai.comm.algorithms import schedule
+from hpcai.comm.gpu import direct, memory, peers
+from hpcai.comm.gpu.direct import NodeCall, PeerArrays
+
+ELEMENTWISE = ("allreduce", "broadcast")
+"""Collectives that treat all elements alike, so that any slice is a piece."""
+
+
+class ByteRange(NamedTuple):
+    """Bytes that are copied between an array and a segment."""
+
+    in_array: int
+    in_segment: int
+    nbytes: int
+
+
+class SegmentPiece(NamedTuple):
+    """What passes through the segments at once: its elements, what a rank copies in before, and what it copies out after."""
+
+    n: int
+    inputs: Sequence[ByteRange]
+    results: Sequence[ByteRange]
+
+
+class NodeGpus:
+    """One rank's part in the collectives of its node."""
+
+    def __init__(self, node_peers: peers.Peers, meet: Callable[[str], None]):
+        """meet(activity): waits for the hosts of the node's ranks."""
+        self.peers = node_peers
+        self._meet = meet
+        self._rank = node_peers.transport.rank
+
+    def in_place(self, block: peers.GpuBlock, offset: int, n: int, itemsize: int, call: NodeCall) -> None:
+        """Run a collective at this offset of a block. All ranks have recorded `ready`, and the hosts have met since."""
+        self.peers.ready.wait_on_stream()
+        direct.COLLECTIVES[call.kind](PeerArrays(block.bases, offset, n, itemsize, self._rank), call)
+        self.peers.finished.record()
+        self._meet(call.kind)
+        self.peers.finished.wait_on_stream()
+
+    def through_segments(self, address: int, n: int, itemsize: int, call: NodeCall) -> None:
+        """Run a collective on n elements at any address. The ranks must have segments."""
+        segments = self.peers.segments()
+        assert segments is not None
+        segment, xp = segments.addresses[self._rank], self.peers.xp
+        for piece in _pieces(call, self._rank, n, itemsize, peers.SEGMENT_BYTES):
+            for in_array, in_segment, nbytes in piece.inputs:
+                memory.copy(xp, segment + in_segment, address + in_array, nbytes)
+            self.peers.ready.record()
+            self._meet(call.kind)
+            self.in_place(segments, 0, piece.n, itemsize, call)
+            for in_array, in_segment, nbytes in piece.results:
+                memory.copy(xp, address + in_array, segment + in_segment, nbytes)
+
+
+@functools.lru_cache(maxsize=1024)
+def _pieces(call: NodeCall, rank: int, n: int, itemsize: int, segment_bytes: int) -> list[SegmentPiece]:
+    """Cut a collective into pieces. A rank copies in only what others read, and out only what it gets."""
+    pieces = []
+    for slices in schedule.pieces(n, 1 if call.kind in ELEMENTWISE else call.owners, segment_bytes // itemsize):
+        chunks = _byte_ranges(slices, itemsize)
+        inputs = results = _joined(chunks)
+        if call.kind == "reduce_scatter":
+            results = chunks[rank : rank + 1]
+        elif call.kind == "allgather":
+            inputs = chunks[rank : rank + 1]
+        elif call.kind == "broadcast" and rank == call.root:
+            results = []
+        elif call.kind == "broadcast":
+            inputs = []
+        pieces.append(SegmentPiece(sum(part.stop - part.start for part in slices), inputs, results))
+    return pieces
+
+
+def _byte_ranges(slices: Sequence[slice], itemsize: int) -> list[ByteRange]:
+    """Lay slices of an array into a segment, one after the other."""
+    ranges = []
+    in_segment = 0
+    for part in slices:
+        nbytes = (part.stop - part.start) * itemsize
+        ranges.append(ByteRange(part.start * itemsize, in_segment, nbytes))
+        in_segment += nbytes
+    return ranges
+
+
+def _joined(ranges: list[ByteRange]) -> list[ByteRange]:
+    """Return one range if these have no gaps in the array, else the ranges."""
+    first, last = ranges[0], ranges[-1]
+    if last.in_array - first.in_array == last.in_segment:
+        return [first._replace(nbytes=last.in_segment + last.nbytes)]
+    return ranges

@@ -1,0 +1,78 @@
+"""Launches of the kernels that the steps of collectives take (kernels/cuda/collectives.cu), on the current stream.
+
+They work on addresses, which the schedules have laid out. `like` is any array on the current GPU. `bases` is an array there
+with an address for each rank of the node.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.ops.gpu.device import address
+from hpcai.ops.gpu.launches import SHORT_NAMES, launch
+from hpcai.ops.native import OPERATIONS
+
+FILE = "collectives.cu"
+
+WORD_BYTES = 16
+"""What a thread moves at a time."""
+
+LANE_BYTES = 64
+"""What a thread moves of a span or row, so that finding its place costs little."""
+
+WARP = 32
+
+
+def _threads(nbytes: int) -> int:
+    """Return a thread for each word, and one for bytes that are not aligned."""
+    return nbytes // WORD_BYTES + 1 if nbytes else 0
+
+
+def _lanes(nbytes: int) -> int:
+    """Return the threads for a span or row, in whole warps."""
+    return (nbytes // (LANE_BYTES * WARP) + 1) * WARP
+
+
+def fold_pair(like: Array, out: int, left: int, right: int, nbytes: int, dtype: np.dtype, op: str, divisor: int) -> None:
+    """out = (left OP right) / divisor."""
+    arguments = out, left, right, nbytes // dtype.itemsize, np.int32(OPERATIONS[op]), divisor
+    launch(like, FILE, f"fold_pair_{SHORT_NAMES[dtype]}", _threads(nbytes), *arguments)
+
+
+def fold_ranks(bases: Array, targets: range, offset: int, nbytes: int, dtype: np.dtype, op: str, divisor: int) -> None:
+    """Fold these bytes of all ranks in their order, divide, and write the result to the ranks `targets`."""
+    outs = address(bases) + targets.start * bases.itemsize, np.int32(len(targets))
+    sources = address(bases), np.int32(bases.size)
+    elements = offset // dtype.itemsize, (offset + nbytes) // dtype.itemsize
+    name = f"fold_ranks_{SHORT_NAMES[dtype]}"
+    launch(bases, "fold.cu", name, _threads(nbytes), *outs, *sources, np.int32(OPERATIONS[op]), divisor, *elements)
+
+
+def copy_spans(spans: Array, out: int, source: int, longest: int, cast: str, dtype: np.dtype) -> None:
+    """Copy many spans.
+
+    Args:   spans: (count, 3) int64: the offset from `out`, the offset from `source`, and the bytes there.
+            longest: the most bytes of a span.
+            cast: "widen" from `dtype` to f32, "narrow" back, or empty.
+    """
+    name = f"{cast}_spans_{SHORT_NAMES[dtype]}" if cast else "copy_spans"
+    lanes = _lanes(longest)
+    launch(spans, FILE, name, len(spans) * lanes, out, source, address(spans), len(spans), lanes)
+
+
+def cast(like: Array, out: int, source: int, n: int, way: str, dtype: np.dtype) -> None:
+    """Convert n elements. way: "widen" from `dtype` to f32, or "narrow" back."""
+    launch(like, "fold.cu", f"{way}_{SHORT_NAMES[dtype]}", _threads(4 * n), out, source, n)
+
+
+def spread(bases: Array, source: int, offset: int, nbytes: int) -> None:
+    """Copy these bytes from the rank `source` to all others."""
+    launch(bases, FILE, "spread", _threads(nbytes), address(bases), np.int32(bases.size), np.int32(source), offset, nbytes)
+
+
+def swap_rows(bases: Array, rank: int, offset: int, row_bytes: int) -> None:
+    """Do this rank's share of an all-to-all in place."""
+    lanes = _lanes(row_bytes // 2)
+    arguments = address(bases), np.int32(bases.size), np.int32(rank), offset, row_bytes, lanes
+    launch(bases, FILE, "swap_rows", (bases.size - 1) * lanes, *arguments)

@@ -1,0 +1,287 @@
+"""The GPU executor gives the CPU's bytes on any layout and by any way, and its host waits and launches little."""
+
+import ctypes
+import threading
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.comm.algorithms import hierarchical, table
+from hpcai.comm.algorithms.schedule import Call, Pacing, Receive, Send
+from hpcai.comm.background import Background
+from hpcai.comm.executors import gpu, gpu_plan
+from hpcai.comm.gpu import mpi_aware, peers
+from hpcai.comm.gpu.memory import DeviceBytes
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.core.xp import bfloat16
+from hpcai.errors import RankFailed, RankMismatch
+from hpcai.ops import native
+from tests import device
+from tests.command import needs_mpirun, run
+from tests.device import only_standin
+
+pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
+
+
+def let_threads_take_gpus(monkeypatch):
+    """Let the transport of threads read and write device addresses at once, as a CUDA-aware MPI does."""
+    if device.REAL:
+        pytest.skip("a host cannot read the memory of a real GPU")
+
+    def taking_gpus(start):
+        def started(transport, x, *more):
+            if isinstance(x, DeviceBytes):
+                x = np.frombuffer((ctypes.c_char * x.nbytes).from_address(x.__array_interface__["data"][0]), np.uint8)
+            return start(transport, x, *more)
+
+        return started
+
+    monkeypatch.setenv("STANDIN_FAULTS", "aware")
+    monkeypatch.setattr(mpi_aware, "takes_gpus", lambda transport: True)
+    for name in ("send", "receive"):
+        monkeypatch.setattr(ThreadTransport, name, taking_gpus(getattr(ThreadTransport, name)))
+
+
+@pytest.fixture(params=["aware", "pinned", "aware without IPC", "pinned without IPC"])
+def way(request, monkeypatch):
+    """How messages travel. Limits are small, so that short arrays take several rails, blocks, segments and pieces."""
+    if "aware" in request.param:
+        let_threads_take_gpus(monkeypatch)
+    if "without" in request.param:
+        monkeypatch.setenv("HPCAI_REACH", "0")
+    for name in ("DEVICE_PACING", "STAGED_PACING"):
+        monkeypatch.setattr(gpu, name, Pacing(segment_bytes=400, depth=2, block_bytes=4000))
+    monkeypatch.setattr(hierarchical, "BYTES_PER_PEER", 200)
+    monkeypatch.setattr(table, "RING_MESSAGE_BYTES", 16)
+    monkeypatch.setattr(table, "HALVING_RAIL_BYTES", 16)
+    monkeypatch.setattr(peers, "SEGMENT_BYTES", 3000)
+
+
+def values_of(comm, n, dtype):
+    """Return this rank's values. Floats differ so much in size that the order of a sum shows."""
+    rng = np.random.default_rng([comm.rank, n])
+    if np.dtype(dtype).kind in "iu":
+        return np.frombuffer(rng.bytes(n * np.dtype(dtype).itemsize), dtype).copy()
+    if np.dtype(dtype).kind == "c":
+        return values_of(comm, 2 * n, np.float32).view(dtype)
+    return (rng.normal(size=n) * 10.0 ** rng.integers(-2, 3, n)).astype(dtype)
+
+
+def called(comm, kind, x, op="mean", algorithm="auto"):
+    if kind == "alltoall":
+        return comm.alltoall(x[: x.size - x.size % comm.size].reshape(comm.size, -1))
+    arguments = {"allgather": (), "broadcast": (comm.size - 2,)}.get(kind, (op,))
+    return getattr(comm, kind)(x, *arguments, algorithm=algorithm)
+
+
+def assert_as_on_cpu(comm, kind, n, dtype, op="mean", algorithm="auto"):
+    values = values_of(comm, n, dtype)
+    result = called(comm, kind, device.library("cupy").asarray(values), op, algorithm)
+    assert result.get().tobytes() == called(comm, kind, values, op, algorithm).tobytes(), (kind, n, dtype, op, algorithm)
+
+
+def choose(monkeypatch, algorithm):
+    monkeypatch.setattr("hpcai.comm.cost_model.choose_for", lambda *arguments: algorithm)
+
+
+@pytest.mark.parametrize(
+    "size, per_node, algorithm",
+    [(6, 2, "hierarchical"), (5, 2, "short"), (5, 3, "hierarchical"), (6, 2, "halving_doubling"), (3, 1, "ring"), (3, 3, "ring")],
+)
+def test_every_collective_has_the_bytes_of_the_cpu(size, per_node, algorithm, way, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
+    choose(monkeypatch, algorithm)
+
+    def program(comm):
+        for kind in KINDS:
+            for n, dtype in ((1103, np.float32), (2, np.float32), (907, bfloat16 if "reduce" in kind else np.uint8)):
+                assert_as_on_cpu(comm, kind, n, dtype)
+
+    threads.run(size, program)
+
+
+def test_communicators_whose_ranks_alternate_between_nodes_and_their_levels(way, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    choose(monkeypatch, "hierarchical")
+
+    def program(world):
+        comm = world.split(0, world.rank % 2)
+        for part in (comm, comm.levels().node, comm.levels().rail):
+            for kind in KINDS:
+                assert_as_on_cpu(part, kind, 301, np.float32)
+
+    threads.run(4, program)
+
+
+@pytest.mark.parametrize("per_node", [2, 3])
+def test_integers_and_complex_numbers_are_reduced_on_the_gpu(per_node, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
+
+    def program(comm):
+        for dtype, op in (("u1", "sum"), ("u1", "mean"), ("u4", "max"), ("u8", "prod"), ("i4", "mean"), ("c8", "mean")):
+            for kind in KINDS[:2]:
+                assert_as_on_cpu(comm, kind, 41, dtype, op)
+
+    monkeypatch.delattr("hpcai.comm.gpu.device._on_host_copy")
+    threads.run(3, program)
+
+
+@pytest.mark.parametrize("per_node", [2, 4])
+def test_two_streams_take_turns_with_the_same_scratch_and_segments(per_node, way, monkeypatch):
+    """Nothing but the communicator orders the two streams."""
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
+    xp = device.library("cupy")
+
+    def program(comm):
+        values = [values_of(comm, 200 + 50 * i, np.float32) for i in range(6)]
+        arrays = device.on(xp, values)
+        xp.cuda.get_current_stream().synchronize()
+        both = [xp.cuda.Stream(non_blocking=True) for _ in range(2)]
+        for i, x in enumerate(arrays):
+            with both[i % 2]:
+                comm.allreduce(x)
+        for stream in both:
+            stream.synchronize()
+        carrier = Background()
+        carrier.start(comm.allgather, arrays[0])
+        carrier.wait()
+        for x, own in zip(arrays, values, strict=True):
+            assert x.get().tobytes() == comm.allreduce(own).tobytes()
+
+    threads.run(4, program)
+
+
+def repeated_calls(comm, n):
+    """Run each collective twice, and return this thread's calls of CUDA in the second runs."""
+    x = device.library("cupy").asarray(np.zeros(n, np.float32))
+
+    def all_kinds():
+        for kind in KINDS:
+            called(comm, kind, x)
+        rows = x.view(np.uint8).reshape(comm.size, -1)
+        list(comm.allgather_each([rows]))
+        list(comm.exchange_each([rows], lambda arrived: arrived))
+
+    all_kinds()
+    comm.barrier()
+    with device.calls() as calls:
+        all_kinds()
+    return [call for call in calls if call.thread == threading.get_ident()]
+
+
+def assert_stays_on_the_gpu(calls):
+    assert {call.kind for call in calls} <= {"kernel", "on device", "poll"}
+    assert {call.name for call in calls if call.kind == "poll"} <= {"event"}
+
+
+@only_standin
+def test_on_one_node_a_collective_is_one_kernel_and_the_host_never_waits():
+    for calls in threads.run(4, repeated_calls, 1200):
+        assert {call.kind for call in calls} == {"kernel", "on device"}
+        assert sum(call.kind == "kernel" for call in calls) <= 8
+
+
+@only_standin
+def test_without_aware_mpi_copies_are_asynchronous_and_nothing_is_allocated(monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
+    for calls in threads.run(2, repeated_calls, 1200):
+        assert {call.kind for call in calls} == {"kernel", "on device", "to host", "to device", "poll"}
+
+
+def on_two_nodes(is_aware):
+    """The program of the next test."""
+    import hpcai
+
+    device.library("cupy")
+    comm = hpcai.init()
+    for part in (comm, comm.levels().node, comm.levels().rail):
+        for kind in KINDS:
+            for n in (5, 20_003):
+                assert_as_on_cpu(part, kind, n, np.float32)
+        if is_aware:
+            assert_stays_on_the_gpu(repeated_calls(part, 20_000))
+
+
+@needs_mpirun
+@only_standin
+@pytest.mark.parametrize("is_aware", [True, False])
+def test_processes_on_two_nodes(is_aware):
+    program = f"from tests.comm.gpu.test_executor import on_two_nodes; on_two_nodes({is_aware})"
+    settings = {"HPCAI_GPU_MPI": "1", "STANDIN_FAULTS": "aware"} if is_aware else {"HPCAI_GPU_MPI": "0"}
+    code, _, stderr = run(4, program=("-c", program), HPCAI_RANKS_PER_NODE="2", **settings)
+    assert code == 0, stderr
+
+
+@pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_work_of_the_host_grows_only_with_the_messages(kind, algorithm):
+    for nodes in (4, 128):
+        layout = NodeLayout.of_sizes([4] * nodes)
+        schedule = table.build(layout, 5, Call(kind, 6 << 20, 4), algorithm, gpu.DEVICE_PACING, opens=False)
+        actions = Counter(map(type, gpu_plan.plan(schedule.steps, is_staged=False)))
+        assert actions.total() <= 12 + 5 * (actions[Send] + actions[Receive])
+        if "reduce" not in kind and algorithm == "hierarchical":
+            assert actions[gpu_plan.Copies] <= 3
+            assert actions[gpu_plan.AwaitGpu] <= 2
+
+
+def test_the_messages_of_a_long_array_are_longer_than_on_cpus():
+    schedule = table.build(
+        NodeLayout.of_sizes([4] * 3), 0, Call("allreduce", 24 << 20, 4), "hierarchical", gpu.DEVICE_PACING, False
+    )
+    assert [step.span.nbytes for step in schedule.steps if isinstance(step, Send)] == [8 << 20] * 4
+
+
+def test_calls_that_differ_between_nodes_are_refused_and_the_next_call_works(monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    xp = device.library("cupy")
+
+    def program(comm):
+        assert_as_on_cpu(comm, "allreduce", 9, np.float32)
+        with pytest.raises(RankMismatch, match=r"rank 3: allgather of float32\[9\] on a GPU"):
+            called(comm, "allgather" if comm.rank == 3 else "allreduce", xp.empty(9, np.float32))
+        assert_as_on_cpu(comm, "alltoall", 9, np.float32)
+        for kind in KINDS:
+            values = values_of(comm, 9, np.int32)
+            result = called(comm, kind, xp.asarray(values) if comm.rank % 3 else values.copy())
+            assert device.off(result).tobytes() == called(comm, kind, values).tobytes()
+
+    threads.run(4, program)
+
+
+def test_a_rank_that_fails_within_a_schedule_releases_the_others(monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    xp = device.library("cupy")
+    released = []
+
+    def program(comm):
+        x = comm.allreduce(xp.asarray(np.ones(9, np.float32)))
+        if comm.rank == 2:
+            comm._device._executor._staging.download = None
+        try:
+            comm.allreduce(x)
+        except RankFailed:
+            released.append(comm.rank)
+            raise
+
+    with pytest.raises(TypeError, match="not callable"):
+        threads.run(4, program)
+    assert sorted(released) == [0, 1, 3]
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_chunk_that_would_lose_changes_is_refused(size):
+    xp = device.library("cupy")
+
+    def program(comm):
+        x = xp.asarray(np.ones((3, 2), np.float32)).T
+        with pytest.raises(ValueError, match=r"expected a GPU array in C order, got shape \(2, 3\) in Fortran order"):
+            comm.reduce_scatter(x)
+        comm.reduce_scatter(x.T)[...] = 7
+        return comm.allgather(x.T).get().tolist()
+
+    assert threads.run(size, program) == [[[7, 7]] * 3] * size
