@@ -16,9 +16,10 @@ from weakref import WeakSet
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array, accumulation_dtype, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import memory
+from hpcai.ops.shapes import HALVES
 from hpcai.ops.signature import ARRAY_TYPES, described
 
 Cache = dict[str, Any]
@@ -198,7 +199,8 @@ def product(name: str, weight: Parameter, bias: Parameter | None, adds_bias: boo
         return ops.matmul_into(buffer(cache["x"].shape, dy), dy, _transposed_if(params["weight"], not transposed))
 
     parameters = {"weight": weight, "bias": bias} if bias else {"weight": weight}
-    return Layer(name, parameters, forward, backward, gradients, matrix="weight", transposed=transposed, kind="linear")
+    layer = Layer(name, parameters, forward, backward, gradients, matrix="weight", transposed=transposed, kind="linear")
+    return supports_16_bits(layer)
 
 
 def multiplied(x: Array, weight: Any, outputs: int, transposed: bool = False, bias: Array | None = None) -> Array:
@@ -234,7 +236,7 @@ def product_gelu(name: str, weight: Parameter, bias: Parameter, transposed: bool
     def before_gelu(cache: Cache, dy: Array) -> Array:
         """Return the gradient of x W + b. The first call computes it, in place of the slope, and the bias's gradient."""
         if "slope" in cache:
-            cache["dbias"] = buffer((outputs,), dy)
+            cache["dbias"] = buffer((outputs,), dy, accumulation_dtype(dy.dtype))
             cache["dz"] = ops.multiply_and_sum_into(cache.pop("slope"), dy, cache["dbias"])
         return cache["dz"]
 
@@ -248,7 +250,8 @@ def product_gelu(name: str, weight: Parameter, bias: Parameter, transposed: bool
         dz = before_gelu(cache, dy)
         return ops.matmul_into(buffer(cache["x"].shape, dy), dz, _transposed_if(params["weight"], not transposed))
 
-    return Layer(name, {"weight": weight, "bias": bias}, forward, backward, gradients, matrix="weight", transposed=transposed)
+    parameters = {"weight": weight, "bias": bias}
+    return supports_16_bits(Layer(name, parameters, forward, backward, gradients, matrix="weight", transposed=transposed))
 
 
 def relu(name: str = "relu") -> Layer:
@@ -264,7 +267,7 @@ def relu(name: str = "relu") -> Layer:
         return ops.relu_backward_into(buffer(dy.shape, dy), dy, cache["y"])
 
     FUSABLE.update((forward, backward))
-    return Layer(name, {}, forward, backward, kind="relu")
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="relu"))
 
 
 def gelu(name: str = "gelu") -> Layer:
@@ -279,7 +282,7 @@ def gelu(name: str = "gelu") -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.gelu_backward_into(buffer(dy.shape, dy), dy, cache["x"])
 
-    return Layer(name, {}, forward, backward, kind="gelu")
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="gelu"))
 
 
 def reshape(name: str, shape: tuple[int, ...]) -> Layer:
@@ -292,7 +295,7 @@ def reshape(name: str, shape: tuple[int, ...]) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return dy.reshape(cache["shape"])
 
-    return Layer(name, {}, forward, backward, kind="reshape", settings={"shape": shape})
+    return supports_16_bits(Layer(name, {}, forward, backward, kind="reshape", settings={"shape": shape}))
 
 
 def channels_last(name: str, shape: tuple[int, int, int]) -> Layer:
@@ -428,3 +431,19 @@ def dims(count: int) -> Callable[[Compute], Compute]:
 def buffer(shape: tuple[int, ...], like: Array, dtype: Any = None) -> Array:
     """Return an uninitialised array for a result; dtype: None means that of `like`. See memory.py."""
     return memory.empty(shape, like.dtype if dtype is None else dtype, namespace(like))
+
+
+def widened(x: Array) -> Array:
+    """Return an f32 copy of an f16 or bf16 array; any other array as it is."""
+    return _cast(x, np.float32) if x.dtype in HALVES else x
+
+
+def narrowed(x: Array, dtype: np.dtype) -> Array:
+    """Return an f32 array rounded to `dtype`, f16 or bf16; any other array as it is."""
+    return _cast(x, dtype) if x.dtype == np.float32 else x
+
+
+def _cast(x: Array, dtype: Any) -> Array:
+    out = buffer(x.shape, x, dtype)
+    ops.cast_into(out.reshape(-1), contiguous(x).reshape(-1))
+    return out

@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai import ops
-from hpcai.core.xp import Array, namespace, to_host, to_library
+from hpcai.core.xp import Array, accumulation_dtype, namespace, to_host, to_library
 from hpcai.errors import UsageError
+from hpcai.nn.layers import mark_16_bits
 from hpcai.nn.split import WHOLE, Split
 from hpcai.ops.signature import call_converting, converting, require_indices, takes
 
@@ -47,6 +48,7 @@ class Loss(NamedTuple):
         return self.evaluate(dy, y, target, scale) if self.taught is None else self.taught(dy, y, x, target, scale)
 
 
+@mark_16_bits
 def unweighted(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
     """Evaluate softmax cross-entropy if all classes have the same weight."""
     return call_converting(ops.softmax_cross_entropy_into, dy, y, target, scale)
@@ -79,6 +81,7 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
 
     copies = {np: class_weights}
 
+    @mark_16_bits
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
         xp = namespace(y)
         if xp not in copies:
@@ -142,10 +145,11 @@ def token_cross_entropy(split: Split = WHOLE, tokens: int = 256) -> Loss:
     """
     first = split.share(tokens).start
 
+    @mark_16_bits
     @converting
     @takes(
-        dy="T rows columns",
-        y="T rows columns",
+        dy="S rows columns",
+        y="S rows columns",
         target="i64 b context",
         writes="dy",
         where={"rows == b * context": "as many targets as rows"},
@@ -154,12 +158,12 @@ def token_cross_entropy(split: Split = WHOLE, tokens: int = 256) -> Loss:
         labels = target.reshape(-1)
         require_indices("token_cross_entropy", "token", labels, tokens)
         xp = namespace(y)
-        top = split.max_into(ops.row_max_into(xp.empty(len(y), y.dtype), y))
-        sums, picked = both = xp.empty((2, len(y)))
+        top = split.max_into(ops.row_max_into(xp.empty(len(y), accumulation_dtype(y.dtype)), y))
+        both = xp.empty((2, len(y)))
+        sums, picked = both[0], both[1]
         ops.exponentials_into(dy, sums, picked, y, top, labels, first)
         split.sum_into(both)
         ops.cross_entropy_backward_into(dy, sums, labels, first, scale)
-        total, correct = (xp.log(sums) - picked).sum(), (picked == 0).sum()
-        return (float(total), int(correct)) if xp is np else (total, correct)
+        return ops.cross_entropy_totals(sums, picked)
 
     return Loss("token_cross_entropy", evaluate)

@@ -354,11 +354,11 @@ def first_non_finite(model: Model, params: Sequence[Params], caches: list[Cache]
         if not np.isfinite(x).all():
             return "the input data"
         for layer, p, cache in zip(model.layers, params, caches, strict=True):
-            broken = [key for key, value in p.items() if not np.isfinite(value).all()]
+            broken = [key for key, value in p.items() if not np.isfinite(layers.widened(value)).all()]
             if broken:
                 return f"layer {layer.name} (its {' and '.join(broken)})"
             x = layer.forward(p, cache, x)
-            if not np.isfinite(x).all():
+            if not np.isfinite(layers.widened(x)).all():
                 return f"layer {layer.name} (its output)"
         return None
 

@@ -1,4 +1,4 @@
-"""Layers whose outputs and gradients are rounded to 16 bits, for mixed precision (strategies/wrappers/mixed.py)."""
+"""Layers whose outputs and gradients are rounded to 16 bits, for mixed precision on a CPU; half.py is for GPUs."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.core.xp import Array, accumulation_dtype, namespace
 from hpcai.errors import UsageError
-from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, dims, lazy, multiplied, supports_16_bits
+from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, contiguous, dims, lazy, multiplied, supports_16_bits
 from hpcai.nn.split import WHOLE, Split
 from hpcai.ops import random
 from hpcai.ops.signature import converting, takes
@@ -72,7 +72,7 @@ def embedding(
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         raise TypeError("tokens have no gradient")
 
-    return Layer(name, shapes, forward, backward, gradients, kind="embedding")
+    return supports_16_bits(Layer(name, shapes, forward, backward, gradients, kind="embedding"))
 
 
 def unembedding(
@@ -98,7 +98,7 @@ def unembedding(
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         return ops.matmul_into(buffer(cache["x"].shape, dy), dy, params["token"])
 
-    return Layer(name, {"token": token}, forward, backward, gradients, None, tied_to, "token", True)
+    return supports_16_bits(Layer(name, {"token": token}, forward, backward, gradients, None, tied_to, "token", True))
 
 
 def norm(name: str, width: int, kind: str = "layer", split: Split = WHOLE, epsilon: float = 1e-5, offset: float = 0.0) -> Layer:
@@ -111,14 +111,12 @@ def norm(name: str, width: int, kind: str = "layer", split: Split = WHOLE, epsil
     if centred:
         shapes["bias"] = Parameter((width,), 0.0, "constant")
 
-    def factors(params: Params) -> Array:
-        return params["weight"] + offset if offset else params["weight"]
-
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        mean, inverse = buffer((len(x),), x), buffer((len(x),), x)
+        dtype = accumulation_dtype(x.dtype)
+        mean, inverse = buffer((len(x),), x, dtype), buffer((len(x),), x, dtype)
         cache["x"], cache["mean"], cache["inverse"] = x, mean, inverse
-        return ops.layer_norm_into(buffer(x.shape, x), mean, inverse, x, factors(params), params.get("bias"), epsilon)
+        return ops.layer_norm_into(buffer(x.shape, x), mean, inverse, x, params["weight"], params.get("bias"), epsilon, offset)
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
@@ -129,9 +127,11 @@ def norm(name: str, width: int, kind: str = "layer", split: Split = WHOLE, epsil
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         dx = buffer(dy.shape, dy)
-        return ops.layer_norm_backward_into(dx, dy, cache["x"], cache["mean"], cache["inverse"], factors(params), centred)
+        return ops.layer_norm_backward_into(
+            dx, dy, cache["x"], cache["mean"], cache["inverse"], params["weight"], centred, offset
+        )
 
-    return Layer(name, shapes, forward, backward, gradients)
+    return supports_16_bits(Layer(name, shapes, forward, backward, gradients))
 
 
 def attention(name: str, heads: int, context: int) -> Layer:
@@ -209,7 +209,7 @@ def _dropout(name: str, rate: float, seed: int, number: int, size: int, place: i
         key = random.sequence(seed, number, moment.step).generate_state(1, np.uint64)[0]
         return ops.dropout_into(buffer(x.shape, x), x, key, moment.first * size + place * x.size, rate)
 
-    return Layer(name, {}, drop, drop)
+    return supports_16_bits(Layer(name, {}, drop, drop))
 
 
 def residual(name: str, *inner: Layer, shortcut: Sequence[Layer] = (), in_place: bool = False) -> tuple[Layer, ...]:
@@ -227,6 +227,9 @@ def residual(name: str, *inner: Layer, shortcut: Sequence[Layer] = (), in_place:
                 f"residual {name!r}: expected a branch that gives {skipped.shape[1:]} like the shortcut, got {x.shape[1:]}; "
                 "give shortcut= a layer that changes the shape alike"
             )
+        if namespace(x) is not np and x.dtype == skipped.dtype:
+            x = contiguous(x)
+            return ops.add_into(x if in_place else buffer(x.shape, x), x, contiguous(skipped))
         return ops.fold_into(x, skipped, "sum") if in_place else namespace(x).add(x, skipped, out=buffer(x.shape, x))
 
     def keep(key: str) -> Pass:
@@ -250,4 +253,6 @@ def residual(name: str, *inner: Layer, shortcut: Sequence[Layer] = (), in_place:
     fork = Layer(f"{name}/fork", {}, keep("skipped"), plus("dskipped"), kind="fork")
     switch = Layer(f"{name}/switch", {}, swap("skipped"), swap("dskipped"), shares_cache_with=fork.name, kind="switch")
     join = Layer(f"{name}/join", {}, plus("skipped"), keep("dskipped"), shares_cache_with=fork.name, kind="join")
+    for layer in (fork, switch, join):
+        supports_16_bits(layer)
     return (fork, *shortcut, switch, *inner, join) if shortcut else (fork, *inner, join)

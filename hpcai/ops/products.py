@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextvars import ContextVar
 
 import numpy as np
 
@@ -26,6 +27,9 @@ ROWS, COLUMNS = 8, 32
 
 MAX_RIGHT = math.inf if native.lanes() == "AVX-512" else 1 << 16
 """The elements of the largest right factor with which the kernel is faster."""
+
+USE_TF32 = ContextVar("use_tf32", default=False)
+"""Whether this thread's f32 products on a GPU round their factors to TF32, for tensor cores. CUPY_TF32=1 chooses that too."""
 
 
 @takes(out="R m n", a="S m k", b="S k n", bias="R n", writes="out", strided="a b")

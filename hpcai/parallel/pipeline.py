@@ -17,7 +17,7 @@ from hpcai.comm import message
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.nn import memory, models
-from hpcai.nn.layers import Cache, Params, buffer
+from hpcai.nn.layers import Cache, Params, buffer, widened
 from hpcai.nn.models import Model
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel.schedules import Action, Plan, TimedAction
@@ -97,8 +97,8 @@ class Pipeline:
 
         plan: for len(micros) micro-batches. grads: the destination of gradients; None if the plan has forwards only. step: of
         training; None: evaluation. filled(i): called when layer i has its gradients of all micro-batches. seen(y, target):
-        called on the last stage's rank with the predictions for a micro-batch. On a device the sums may be arrays of no
-        dimension. Collective.
+        called in evaluation on the last stage's rank with the predictions for a micro-batch. On a device the sums may be arrays
+        of no dimension. Collective.
         """
         return _Pass(self, plan, micros, params, grads, scale, step, filled, seen).run()
 
@@ -165,8 +165,8 @@ class _Pass:
         begin = perf_counter()
         moment = None if self.step is None else BatchPosition(self.step, micro.first)
         y = self._through(slot, span, x, moment, micro.target)
-        if stage == self.count - 1:
-            self.seen(y, micro.target)
+        if stage == self.count - 1 and self.step is None:
+            self.seen(widened(y), micro.target)
         if stage == self.count - 1 and micro.target is not None:
             dy = self.dy[action.micro] = buffer(y.shape, y)
             if self.step is None:

@@ -12,7 +12,7 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
-from hpcai.nn.layers import Cache, Layer, Params, buffer
+from hpcai.nn.layers import Cache, Layer, Params, buffer, supports_16_bits
 from hpcai.nn.split import WHOLE, Split
 
 
@@ -24,8 +24,8 @@ def split(comm: Communicator) -> Split:
     return Split(
         comm.rank,
         comm.size,
-        gather=lambda name: (Layer(name, {}, rows.all, rows.own),),
-        scatter=lambda name: (Layer(name, {}, rows.own, rows.all),),
+        gather=lambda name: (supports_16_bits(Layer(name, {}, rows.all, rows.own)),),
+        scatter=lambda name: (supports_16_bits(Layer(name, {}, rows.own, rows.all)),),
         sum_into=lambda x: comm.allreduce(x, "sum"),
         max_into=lambda x: comm.allreduce(x, "max"),
     )

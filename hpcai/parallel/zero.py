@@ -162,7 +162,8 @@ class GatheredParameters(Sequence[Params]):
         self.units, self.comm = units, comm
         self.owned = pieces(units, comm)
         self.shard = scatter(flat, self.owned).astype(sent, copy=False)
-        self.sent, self.working = _buffers(units, comm, flat.dtype, sent, namespace(flat))
+        xp = namespace(flat)
+        self.sent, self.working = _buffers(units, comm, flat.dtype if xp is np else sent, sent, xp)  # GPUs compute with `sent`
         self.views, self.unit_of = _in_units(model, units, self.working)
         self._current = -1
 

@@ -92,7 +92,7 @@ def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callabl
     if stage < 3:
         stored = _flat_empty(dp, model.layout.size, setup.storage, xp)
         stored[:] = setup.initial
-        computed = xp.empty(stored.size, setup.dtype) if mixed else None
+        computed = xp.empty(stored.size, setup.dtype) if mixed and xp is np else None  # layers on a GPU read 16 bits
         weights = models.per_layer(model, stored if computed is None else computed)
     else:
         weights = gathered = GatheredParameters(model, setup.units, dp, setup.initial, setup.storage)

@@ -15,7 +15,7 @@ from hpcai.core import arena
 from hpcai.core.xp import DTYPES, Array, namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents
-from hpcai.nn import models, quantising, rounding, untrained
+from hpcai.nn import half, models, quantising, rounding, tf32, untrained
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.ops import blas
@@ -194,7 +194,7 @@ def new_replica(
     dtype = np.dtype(np.float32) if options.dtype in rounding.STORAGE else storage
     split = tensor.split(mesh.tp)
     whole, parent = teacher.with_teacher(parts.build_model(options, dataset, split), options, comm, dtype, xp)
-    if storage != dtype:
+    if storage != dtype and xp is np:
         whole = rounding.rounding(whole, storage)
     whole, ranges = quantising.quantising(whole, options.quantize)
     model, stages, cut = parts.build_stages(options, dataset, whole, mesh, dtype, cut, xp)
@@ -216,6 +216,10 @@ def new_replica(
     if own_name.is_own(options.model or "") and not options.private:
         _try_own_model(options, model, initial, dataset, mesh)
     initial = to_library(initial, xp)
+    activations = dtype if xp is np else storage
+    if xp is not np:
+        model = _for_tensor_cores(options, model, storage)
+        stages = stages._replace(model=model)
     setup = Setup(model, mesh, initial, dtype, storage, optimizer, buckets, units, options.allreduce_algorithm, options.clip_norm)
     if _has_prefix(options, setup):
         setup = setup._replace(prefix=step_sums.PREFIX_SIZE)
@@ -234,8 +238,8 @@ def new_replica(
         mesh=mesh,
         whole=whole,
         model=model,
-        pipeline=Pipeline(stages, mesh.pp, dtype, xp),
-        evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, dtype, xp),
+        pipeline=Pipeline(stages, mesh.pp, activations, xp),
+        evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, activations, xp),
         plan=parts.build_plan(options, mesh),
         strategy=strategy,
         state=state,
@@ -261,6 +265,13 @@ def new_replica(
         bucket_bytes=bucket_bytes,
         prefix=_prefix(options, setup, state.buffers),
     )
+
+
+def _for_tensor_cores(options: Options, model: Model, storage: np.dtype) -> Model:
+    """Return the model as a GPU runs it under --dtype and --tf32."""
+    if options.dtype in rounding.STORAGE:
+        model = half.in_16_bits(model, storage)
+    return tf32.with_tf32(model) if options.tf32 else model
 
 
 def _constants(model: Model, whole: Model, base: BaseModel | None) -> dict[str, Array]:

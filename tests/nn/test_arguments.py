@@ -76,7 +76,7 @@ def test_every_layer_has_a_case():
         and value.__module__ == module.__name__
         and "Layer" in str(value.__annotations__.get("return"))
     }
-    assert builders - VIEWS == {name.split()[0] for name in LAYERS}
+    assert builders - VIEWS - {"supports_16_bits"} == {name.split()[0] for name in LAYERS}
 
 
 @pytest.mark.parametrize("name", LAYERS)

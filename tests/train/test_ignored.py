@@ -103,6 +103,7 @@ OTHERS = {
     *("columns", "missing_values", "decimal", "encoding", "no_header"),  # tests/data/table/test_guesses.py
     *("group_column", "time_column", "weight_column", "auto_options"),  # tests/train/test_tables.py
     *("mesh", "micro_batches", "pipeline_schedule", "pipeline_chunks", "balance", "zero", "recompute", "device"),  # who computes
+    "tf32",  # only on GPUs
     *("overlap", "bucket_bytes", "allreduce_algorithm", "pulls", "servers", "redundancy"),  # and sends: the same but for rounding
     *("run_dir", "metrics_file", "metrics_textfile", "metrics_port", "tensorboard", "plot", "trace_file", "carbon_intensity"),
     *("sample_bytes", "dry_run", "find_lr", "checkpoint_dir", "checkpoint_steps", "keep_checkpoints", "keep_best", "patience"),

@@ -8,16 +8,13 @@ from __future__ import annotations
 import ctypes
 import functools
 import threading
-from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
 
 from hpcai.core.xp import DTYPES, Array, bfloat16, namespace
 from hpcai.ops.gpu.launches import cast_into, require_reachable
-
-USE_TF32 = ContextVar("use_tf32", default=False)
-"""Whether this thread's f32 products round their factors to TF32, for tensor cores. CUPY_TF32=1 chooses that too."""
+from hpcai.ops.products import USE_TF32
 
 F32, F64 = DTYPES["f32"], DTYPES["f64"]
 

@@ -1,7 +1,7 @@
 """Mixed precision: parameters, gradients and activations in 16 bits, arithmetic and a master copy of the parameters in f32.
 
-It gives the results of hardware with 16-bit units, not its speed. Values are rounded to 16 bits where such hardware would keep
-16 bits. Gradients and gathered parameters are sent in 16 bits. Source: Micikevicius et al., arXiv:1710.03740.
+A GPU computes with the 16-bit arrays (nn/half.py). A CPU computes with f32 copies, rounded where a GPU keeps 16 bits
+(nn/rounding.py). Gradients and gathered parameters are sent in 16 bits. Source: Micikevicius et al., arXiv:1710.03740.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.errors import NonFiniteError
+from hpcai.parallel.zero import GatheredParameters
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, find_state, get_state, wrapping
 
@@ -75,7 +76,7 @@ def mixed(inner: Strategy) -> Strategy:
     def published(state: Mixed, exchange: Any) -> None:
         buffers = state.buffers
         for segment in buffers.segments:
-            flat = buffers.computed is not None
+            flat = not isinstance(buffers.weights, GatheredParameters)
             ops.cast_into(buffers.stored[segment.flat if flat else segment.state], buffers.params[segment.params])
         exchange(state.inner)
         if buffers.computed is not None:

@@ -411,7 +411,12 @@ class Options:
         False, "activation checkpointing: recompute activations during backward instead of storing them"
     )
     dtype: Literal["f32", "f64", "bf16", "f16"] = _parallelism(
-        "f32", "floating-point type; bf16 and f16 are for storing and sending, while a master copy and the arithmetic stay f32"
+        "f32",
+        "floating-point type; bf16 and f16 are for storing and sending, and on GPUs for the factors of products, while a master "
+        "copy and all sums stay f32",
+    )
+    tf32: bool = _parallelism(
+        False, "let GPUs from Ampere on round the f32 factors of the layers' products to TF32, for tensor cores; CPUs ignore it"
     )
     device: Literal["cpu", "cuda", "auto"] = _parallelism(
         "cpu",

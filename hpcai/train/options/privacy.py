@@ -41,6 +41,7 @@ RESTRICTED: Requirements = {
 """Options that may have some values."""
 
 REASONS = {
+    "tf32": "rounding to TF32 would lengthen clipped gradients",
     "validation": "validation samples are training samples, and their metrics have no noise; stop by the public test samples",
     "class_weights": "the mean would be divided by the weights in the batch, and balanced weights count the training labels",
     "compress": "codecs and their error feedback would see gradients before the noise",

@@ -1,0 +1,84 @@
+"""Mixed precision on a GPU: activations, their gradients and the parameters are f16 or bf16 arrays.
+
+Layers and losses whose kernels take such arrays say so (layers.supports_16_bits). All others, users' own among them, get f32
+copies, and their results are rounded. rounding.py is the CPU's counterpart, in which all arrays are f32.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from hpcai import ops
+from hpcai.core.xp import DTYPES, Array
+from hpcai.nn.layers import Cache, Layer, Params, buffer, has_16_bit_support, narrowed, takes_16_bits, widened
+from hpcai.nn.losses import Loss
+from hpcai.nn.models import Model
+from hpcai.nn.sequence import Pass
+from hpcai.ops.shapes import HALVES
+
+F32 = DTYPES["f32"]
+
+
+def in_16_bits(model: Model, dtype: np.dtype) -> Model:
+    """Return the model for parameters and activations of `dtype` on a GPU. Samples and the parameters' gradients stay f32."""
+    # Layers that share a cache read each other's arrays, so they get the same dtype.
+    f32_caches = {_cache_name(layer) for layer in model.layers if not has_16_bit_support(layer)}
+    layers = [_in_f32(layer, dtype) if _cache_name(layer) in f32_caches else layer for layer in model.layers]
+    if layers and layers[0] is model.layers[0]:
+        layers[0] = _rounding_samples(layers[0], dtype)
+    return model._replace(layers=tuple(layers), loss=_loss_in_16_bits(model.loss))
+
+
+def _cache_name(layer: Layer) -> str:
+    return layer.shares_cache_with or layer.name
+
+
+def _rounding_samples(layer: Layer, dtype: np.dtype) -> Layer:
+    def forward(params: Params, cache: Cache, x: Array) -> Array:
+        return layer.forward(params, cache, narrowed(x, dtype))
+
+    return layer._replace(forward=forward)
+
+
+def _in_f32(layer: Layer, dtype: np.dtype) -> Layer:
+    """Return the layer between casts."""
+
+    def between_casts(compute: Pass) -> Pass:
+        return lambda params, cache, x: narrowed(compute(_all_widened(params), cache, widened(x)), dtype)
+
+    def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        assert layer.gradients is not None
+        layer.gradients(_all_widened(params), grads, cache, widened(dy))
+
+    return layer._replace(
+        forward=between_casts(layer.forward),
+        backward=between_casts(layer.backward),
+        gradients=None if layer.gradients is None else gradients,
+    )
+
+
+def _all_widened(params: Params) -> Params:
+    return {key: widened(value) for key, value in params.items()}
+
+
+def _loss_in_16_bits(loss: Loss) -> Loss:
+    taught = None if loss.taught is None else _taking_16_bits(loss.taught)
+    return loss._replace(evaluate=_taking_16_bits(loss.evaluate), taught=taught)
+
+
+def _taking_16_bits(evaluate: Callable[..., tuple[float, int]]) -> Callable[..., tuple[float, int]]:
+    if takes_16_bits(evaluate):
+        return evaluate
+
+    def in_f32(dy: Array, y: Array, *more: Any) -> tuple[float, int]:
+        if y.dtype not in HALVES:
+            return evaluate(dy, y, *more)
+        wide_dy = buffer(dy.shape, dy, F32)
+        sums = evaluate(wide_dy, widened(y), *more)
+        ops.cast_into(dy, wide_dy)
+        return sums
+
+    return in_f32

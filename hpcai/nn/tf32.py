@@ -1,0 +1,37 @@
+"""TF32 in a model's products on a GPU: tensor cores round f32 factors to 10 bits of mantissa, and sum in f32.
+
+The choice holds only while a layer computes. So codecs, optimizers and the user's program keep their f32 products.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from hpcai.nn.layers import Layer
+from hpcai.nn.models import Model
+from hpcai.ops.products import USE_TF32
+
+
+def with_tf32(model: Model) -> Model:
+    """Return the model whose layers multiply f32 matrices in TF32."""
+    return model._replace(layers=tuple(map(_layer_with_tf32, model.layers)))
+
+
+def _layer_with_tf32(layer: Layer) -> Layer:
+    return layer._replace(
+        forward=_using_tf32(layer.forward),
+        backward=_using_tf32(layer.backward),
+        gradients=None if layer.gradients is None else _using_tf32(layer.gradients),
+    )
+
+
+def _using_tf32(compute: Callable[..., Any]) -> Callable[..., Any]:
+    def computed(*arguments: Any) -> Any:
+        before = USE_TF32.set(True)
+        try:
+            return compute(*arguments)
+        finally:
+            USE_TF32.reset(before)
+
+    return computed
