@@ -26,7 +26,7 @@ class SiteMpi:
     hpcai can neither hide its wrong values nor make the ranks disagree.
 
     world: mpi4py's communicator.
-    stages: whether GPU arrays go through pinned host memory, since MPI is not known to take them.
+    stages: whether GPU arrays go through pinned host memory, since MPI's collectives are not known to take them.
     """
 
     def __init__(self, comm: Communicator, xp: Any = np):
@@ -34,7 +34,7 @@ class SiteMpi:
         self.MPI = library.load()
         self.world = comm.mpi
         self.xp = xp
-        self.stages = xp is not np and not mpi_aware.takes_gpus(comm.transport)
+        self.stages = xp is not np and not mpi_aware.collectives_take_gpus(comm.transport, len(comm.layout.nodes))
         self._host: dict[str, tuple[Array, Pinned]] = {}
 
     def barrier(self) -> None:

@@ -23,6 +23,7 @@ from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.borrowed import BorrowedRequest
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.gpu import device
+from hpcai.comm.gpu.messages import GpuMessages
 from hpcai.comm.guard import CallGuard, exclusive, nested_error
 from hpcai.comm.launch import identity
 from hpcai.comm.levels import Levels, split_levels
@@ -110,6 +111,7 @@ class Communicator:
         owner = None if parent is None else parent.guard.owner
         self.guard: CallGuard = CallGuard(self._native, owner, isinstance(transport, ThreadTransport))
         self._messages: list[message.Message] = []
+        self.gpu_messages = GpuMessages(transport, self.layout)
         self._divisors = {"mean": transport.size}
         self._node: Communicator | None = None
         self._levels: Levels | None = None

@@ -2,6 +2,7 @@
 
 A short array travels in its header's message. A long array's receive starts only after its header has arrived: Open MPI 5 crashes
 if a long message meets a shorter array. The communicator keeps messages until they have ended, even if nobody waits for them.
+A GPU array's header is followed by a ticket, which tells the way of its bytes (see gpu/messages.py).
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ from typing import Protocol
 import numpy as np
 
 from hpcai.comm import checks
+from hpcai.comm.gpu import messages as gpu
 from hpcai.comm.guard import CallGuard
-from hpcai.comm.pipelined import StagedReceive, StagedSend
 from hpcai.comm.protocols import Pending, Transport, start_channel, start_expected
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core.text import counted
-from hpcai.core.xp import Array, namespace, to_host
+from hpcai.core.xp import Array, namespace
 from hpcai.errors import RankMismatch
 
 MESSAGE_BYTES = 1 << 30
@@ -45,7 +46,7 @@ FORTRAN = "Fortran-ordered "
 """How the text of a header begins if the array is in Fortran order."""
 
 _HEADER = struct.Struct("<q56s")
-"""The number of bytes, then dtype and shape as text."""
+"""The number of bytes, negative for an array on a GPU; then dtype and shape as text."""
 
 _BYTE = np.dtype(np.uint8)
 
@@ -57,6 +58,7 @@ class MessageComm(Protocol):
     size: int
     transport: Transport
     guard: CallGuard
+    gpu_messages: gpu.GpuMessages
 
 
 class SendRequest:
@@ -104,11 +106,58 @@ class SendRequest:
         requests.progress_in_background(self._parts[-1])
 
 
+class GpuSendRequest:
+    """A GPU array in flight to another rank; call `wait()` before you queue work that changes the array."""
+
+    def __init__(self, comm: MessageComm, x: Array, to: int, lane: int, copies: bool = False, defers: bool = False):
+        """copies: let the array be changed at once. defers: do not wait for the GPU now; this rank's later waits start the
+        transfer when the GPU has written the array.
+        """
+        self._guard, self._transport = comm.guard, comm.transport
+        self._body = gpu.GpuTransfer(comm.gpu_messages, x, to, lane, copies)
+        nbytes, text = _HEADER.unpack(header(x))
+        packet = np.frombuffer(_HEADER.pack(-nbytes, text) + self._body.ticket, _BYTE)
+        self._header = comm.transport.send(packet, to, HEADERS + lane)
+        # As on the host, the wait for a short array does not need the receiver.
+        self._is_buffered = nbytes <= INLINE_BYTES and self._body.way == gpu.OFFERED and not defers
+        if not defers or comm.transport.under_way is None:  # the waits of threads start no transfers
+            self._body.flush()
+
+    def done(self) -> bool:
+        """Return whether `wait` would return at once."""
+        self._guard.admit("done")
+        start_expected(self._transport.expected)
+        return self._header.done() and (self._is_buffered or self._body.done())
+
+    def wait(self) -> None:
+        """Return when the array may be changed by work on the stream that was current when the send began."""
+        self._guard.admit("wait")
+        self._header.wait()
+        if not self._is_buffered:
+            self._body.wait()
+
+    def advance(self) -> bool:
+        """As SendRequest.advance."""
+        return self._header.done() and self._body.done()
+
+    def move(self) -> None:
+        """As SendRequest.move."""
+        self._body.move()
+
+
 class ReceiveRequest:
     """An array in flight from another rank; its values are valid after `wait()`."""
 
-    def __init__(self, comm: MessageComm, x: Array, source: int, lane: int, as_bytes: bool = False):
-        """as_bytes: take an array of another dtype or shape that has as many bytes."""
+    def __init__(
+        self,
+        comm: MessageComm,
+        x: Array,
+        source: int,
+        lane: int,
+        as_bytes: bool = False,
+        on_gpu: gpu.GpuDestination | None = None,
+    ):
+        """as_bytes: take an array of another dtype or shape that has as many bytes. on_gpu: writes `x` if it is a GPU array."""
         self._comm, self._source, self._lane, self._as_bytes = comm, source, lane, as_bytes
         self._x: Array | None = x  # kept alive while in flight
         self._array: Pending | None = None
@@ -116,6 +165,9 @@ class ReceiveRequest:
         self._packet = np.empty(_HEADER.size + INLINE_BYTES, _BYTE)
         transport = comm.transport
         self.header_here = transport.receive(self._packet, source, HEADERS + lane)
+        self._on_gpu = on_gpu
+        if on_gpu is not None:
+            self.header_here = on_gpu.ready(self.header_here)
         self._channel = (id(transport), source, lane)
         transport.expected.setdefault(self._channel, []).append(self)
 
@@ -164,18 +216,34 @@ class ReceiveRequest:
         An array that does not match goes into a scratch buffer.
         """
         assert self._x is not None
-        target = _bytes(self._x)
+        target = self._on_gpu or _bytes(self._x)
+        self._on_gpu = None
         arrived = self._packet[: _HEADER.size].tobytes()
         if arrived != header(self._x):
-            nbytes, text = _HEADER.unpack(arrived)
-            if not (self._as_bytes and self._fits(nbytes, text)):
+            signed_nbytes, text = _HEADER.unpack(arrived)
+            nbytes = abs(signed_nbytes)
+            if _HEADER.pack(nbytes, text) != header(self._x) and not (self._as_bytes and self._fits(nbytes, text)):
                 self._problem = self._mismatch(nbytes, text)
                 target = np.empty(nbytes, _BYTE)
-        if target.size <= INLINE_BYTES:
+            if signed_nbytes < 0:
+                ticket = self._packet[_HEADER.size :].tobytes()
+                self._array = gpu.receive(self._comm.gpu_messages, target, ticket, self._source, self._lane)
+                return
+        if isinstance(target, gpu.GpuDestination):
+            self._take_from_host(target)
+        elif target.size <= INLINE_BYTES:
             target[...] = self._packet[_HEADER.size : _HEADER.size + target.size]
             self._array = self.header_here
         else:
             self._array = self._comm.transport.receive(target, self._source, ARRAYS + self._lane)
+
+    def _take_from_host(self, target: gpu.GpuDestination) -> None:
+        """As `take_array`, for a host array that goes to a GPU."""
+        if target.size <= INLINE_BYTES:
+            target.fill(self._packet[_HEADER.size : _HEADER.size + target.size])
+            self._array = self.header_here
+        else:
+            self._array = gpu.receive_pieces(self._comm.transport, target, target.size, self._source, ARRAYS + self._lane)
 
     def _mismatch(self, nbytes: int, text: bytes) -> RankMismatch:
         """Return the error for an array whose header has this length and text."""
@@ -195,7 +263,31 @@ class ReceiveRequest:
         return nbytes == self._x.nbytes and text.startswith(FORTRAN.encode()) == checks.is_fortran(self._x)
 
 
-Message = SendRequest | ReceiveRequest | StagedReceive
+class GpuReceiveRequest:
+    """An array in flight to a GPU. After `wait()` its values are valid for the work that follows on the current stream."""
+
+    def __init__(self, comm: MessageComm, x: Array, source: int, lane: int, as_bytes: bool):
+        self._destination = gpu.GpuDestination(comm.gpu_messages, x, source, lane)
+        self._request = ReceiveRequest(comm, x, source, lane, as_bytes, self._destination)
+
+    def done(self) -> bool:
+        """Return whether the message has ended; if so, act as `wait`."""
+        has_ended = self._request.done()
+        if has_ended:
+            self._destination.join()
+        return has_ended
+
+    def wait(self) -> None:
+        """As ReceiveRequest.wait, but the host does not wait for copies on the GPU."""
+        self._request.wait()
+        self._destination.join()
+
+    def advance(self) -> bool:
+        """As ReceiveRequest.advance."""
+        return self._request.advance()
+
+
+Message = SendRequest | ReceiveRequest | GpuSendRequest | GpuReceiveRequest
 
 
 def drop_ended(messages: list[Message]) -> None:
@@ -208,7 +300,7 @@ def drop_ended(messages: list[Message]) -> None:
 
 def header(x: Array) -> bytes:
     """Return the header of an array's message. Headers are cached, since training sends few kinds of arrays."""
-    return _header(x.nbytes, x.dtype, x.shape, x.ndim > 1 and namespace(x) is np and checks.is_fortran(x))
+    return _header(x.nbytes, x.dtype, x.shape, x.ndim > 1 and checks.is_fortran(x))
 
 
 @functools.lru_cache(maxsize=256)
@@ -219,22 +311,33 @@ def _header(nbytes: int, dtype: np.dtype, shape: tuple[int, ...], is_fortran: bo
     return _HEADER.pack(nbytes, text.encode())
 
 
-def isend(comm: MessageComm, x: Array, to: int, lane: int) -> SendRequest:
+def isend(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
     """See Communicator.isend."""
     _check("isend", comm, x, to, lane)
-    return SendRequest(comm, to_host(x), int(to), int(lane))
+    if namespace(x) is not np:
+        return _send_from_gpu(comm, x, int(to), int(lane))
+    return SendRequest(comm, x, int(to), int(lane))
 
 
-def send(comm: MessageComm, x: Array, to: int, lane: int) -> SendRequest:
+def send(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
     """See Communicator.send."""
     _check("send", comm, x, to, lane)
     if namespace(x) is not np:
-        x = to_host(x)
-    elif x.nbytes > INLINE_BYTES:  # a short array is copied into its header's message
-        x = x.copy("A")
-    sent = SendRequest(comm, x, int(to), int(lane))
+        sent = _send_from_gpu(comm, x, int(to), int(lane), copies=True)
+    elif x.nbytes > INLINE_BYTES:
+        sent = SendRequest(comm, x.copy("A"), int(to), int(lane))
+    else:  # a short array is copied into its header's message
+        sent = SendRequest(comm, x, int(to), int(lane))
     sent.move()
     return sent
+
+
+def _send_from_gpu(
+    comm: MessageComm, x: Array, to: int, lane: int, copies: bool = False, defers: bool = False
+) -> SendRequest | GpuSendRequest:
+    if not x.nbytes:
+        return SendRequest(comm, np.empty(x.shape, x.dtype), to, lane)
+    return GpuSendRequest(comm, x, to, lane, copies, defers)
 
 
 def irecv(comm: MessageComm, x: Array, source: int, lane: int) -> Message:
@@ -250,7 +353,7 @@ def receive(comm: MessageComm, x: Array, source: int, lane: int) -> Message:
 def _receive(kind: str, comm: MessageComm, x: Array, source: int, lane: int) -> Message:
     _check(kind, comm, x, source, lane)
     if namespace(x) is not np:
-        return StagedReceive(lambda host_copy: ReceiveRequest(comm, host_copy, int(source), int(lane), kind == "receive"), x)
+        return GpuReceiveRequest(comm, x, int(source), int(lane), kind == "receive")
     if not x.flags.writeable:
         raise ValueError(f"{kind} expected a writeable array, got a read-only one")
     return ReceiveRequest(comm, x, int(source), int(lane), kind == "receive")
@@ -260,17 +363,18 @@ def send_bare(comm: MessageComm, x: Array, to: int, lane: int) -> Pending:
     """Start to send without a header and without checks. Both ranks must know dtype and shape, as a pipeline's stages do.
 
     The caller keeps x until `wait()`, and sends no messages with headers on the same lane of the communicator.
+    A GPU array does have a header, so the receiver's must be on a GPU too. The host does not wait for the GPU before `wait()`.
     """
     if namespace(x) is np:
         return comm.transport.send(x, to, ARRAYS + lane)
-    return StagedSend(functools.partial(comm.transport.send, to=to, lane=ARRAYS + lane), x)
+    return _send_from_gpu(comm, x, to, lane, defers=True)
 
 
 def receive_bare(comm: MessageComm, x: Array, source: int, lane: int) -> Pending:
     """Start to receive an array that `send_bare` sends."""
     if namespace(x) is np:
         return comm.transport.receive(x, source, ARRAYS + lane)
-    return StagedReceive(functools.partial(comm.transport.receive, source=source, lane=ARRAYS + lane), x)
+    return GpuReceiveRequest(comm, x, source, lane, as_bytes=True)
 
 
 def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None:

@@ -56,7 +56,7 @@ class Transport(Protocol):
         """The count of messages in flight, which move only in waits and in `progress`; None if messages move by themselves."""
 
     def send(self, x: Array, to: int, lane: int = 0) -> Pending:
-        """Start to send a contiguous array of at most 2**30 bytes. Messages are in order within a lane (0 to 6)."""
+        """Start to send a contiguous array of at most 2**30 bytes. Messages are in order within a lane (0 to 15)."""
 
     def receive(self, x: Array, source: int, lane: int = 0) -> Pending:
         """Start to receive into a contiguous array, which has as many bytes as the sender's. Flat uint8 may have more."""

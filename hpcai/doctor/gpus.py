@@ -1,7 +1,9 @@
 """Trials of GPU transfers between ranks. `hpcai.doctor` runs each trial as a separate job, since an unsupported path may crash.
 
-mpirun -n 2 python -m hpcai.doctor.gpus node    # ranks of a node address each other's GPUs
-mpirun -n 2 python -m hpcai.doctor.gpus mpi     # the MPI library takes addresses of GPUs
+    mpirun -n 2 python -m hpcai.doctor.gpus node    # ranks of a node address each other's GPUs
+    srun -N 2 -n 2 python -m hpcai.doctor.gpus mpi  # the MPI library takes addresses of GPUs
+
+The trial of MPI caches its own result: "no" before each risky part, and "yes" after it. So it can be started by hand too.
 """
 
 from __future__ import annotations
@@ -10,13 +12,13 @@ import contextlib
 import json
 import operator
 import os
-import shutil
 import signal
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,46 +28,33 @@ from hpcai.comm import job, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import mpi_aware
 from hpcai.comm.gpu.device import device_of
+from hpcai.comm.launch.launcher import launch
 from hpcai.comm.launch.naming import host_list
+from hpcai.comm.protocols import is_encrypted
+from hpcai.comm.transport.mpi import library
 from hpcai.core.text import counted, one_line
+from hpcai.core.xp import Array, to_host
+from hpcai.doctor import trial_job
 from hpcai.doctor.verdicts import Finding
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
 SIZES = (8, 1 << 12, 1 << 17, 1 << 24)
-"""Bytes of the arrays that a trial reduces. MPI libraries use different protocols for short and long messages."""
+"""Bytes of the arrays of a trial. MPI libraries use different protocols for short and long messages."""
 
 TRIAL_S = 90
 """How long a trial may take; the first use of a GPU compiles kernels."""
 
+END_S = 5
+"""How long a launcher gets to end its ranks."""
+
 TRIALS = {
-    "node": {"HPCAI_REACH": "", "HPCAI_NODE": "", "HPCAI_GPU_MPI": "0"},
-    "mpi": {"HPCAI_REACH": "0", "HPCAI_NODE": "0", "HPCAI_GPU_MPI": "1"},
+    "node": {"HPCAI_REACH": "", "HPCAI_NODE": "", "HPCAI_RANKS_PER_NODE": "", "HPCAI_GPU_MPI": "0"},
+    "mpi": {"HPCAI_RANKS_PER_NODE": "1", "HPCAI_GPU_MPI": "1"},
 }
 """The environment variables of each trial, which force its arrays onto the path under test."""
 
-LAUNCHER_PREFIXES = (
-    "PMI",
-    "OMPI_COMM_",
-    "OMPI_UNIVERSE_",
-    "OMPI_FIRST_",
-    "OMPI_APP_",
-    "OMPI_NUM_",
-    "PRTE_LAUNCHED",
-    "MPI_LOCAL",
-    "HYDI_",
-    "SLURM_",
-    "PALS_",
-    "FLUX_",
-)
-"""Prefixes of launcher and scheduler variables. A trial starts its own ranks on this node, so it must not inherit them."""
-
-OPEN_MPI_SETTINGS = {
-    "OMPI_ALLOW_RUN_AS_ROOT": "1",
-    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-    "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
-}
-"""Open MPI needs these variables to start 2 ranks in a container, or on one core."""
+BY_HAND = "start `python -m hpcai.doctor.gpus mpi` yourself, on 2 nodes with one rank each"
 
 DEVICE_FILES = Path("/dev")
 """The folder with a device file for each GPU: nvidia0, nvidia1 and so on."""
@@ -91,8 +80,16 @@ def findings(comm: Communicator) -> Iterator[Finding]:
             "which blocks CUDA IPC; request GPUs by --gpus-per-node, or use one container a node",
             False,
         )
-    yield "  between ranks", *comm.on_root(lambda: _node(trial("node")))
-    yield "  GPUs and MPI", *comm.on_root(lambda: _mpi(trial("mpi"), comm.transport.describe()))
+    node_names = comm.allreduce_object([os.environ.get("SLURMD_NODENAME") or socket.gethostname()], _first_two)
+    yield "  between ranks", *comm.on_root(lambda: _node(trial("node", node_names[:1])))
+    if is_encrypted(comm.transport):
+        yield "  GPUs and MPI", "the job encrypts its messages, so between nodes arrays go through pinned memory", True
+    else:
+        yield "  GPUs and MPI", *comm.on_root(lambda: _mpi(trial("mpi", node_names), comm.transport.describe()))
+
+
+def _first_two(a: list[str], b: list[str]) -> list[str]:
+    return list(dict.fromkeys(a + b))[:2]
 
 
 def _accessible_gpus() -> tuple[str, ...]:
@@ -121,62 +118,161 @@ def _node(outcome: Mapping[str, Any]) -> tuple[str, bool]:
     return f"arrays go through pinned memory of the hosts: {outcome['why']}", True
 
 
-def _mpi(outcome: Mapping[str, Any], library: str) -> tuple[str, bool]:
-    works = bool(outcome.get("directly"))
-    try:
-        mpi_aware.keep(library, works)
-        cached = "between nodes HPCAI_GPU_MPI=auto now uses this result"
-    except OSError as error:
-        cached = f"which could not be kept ({error}); set HPCAI_CACHE to a folder"
-    verdict = "takes addresses of GPUs" if works else f"does not take addresses of GPUs ({outcome['why']}): pinned memory instead"
-    return f"{library} {verdict}; {cached}", True
+def _mpi(outcome: Mapping[str, Any], name: str) -> tuple[str, bool]:
+    if "hosts" not in outcome:
+        return f"not tried ({outcome['why']}); {BY_HAND}", True
+    where = " and ".join(outcome["hosts"])
+    where = f"between {where}" if len(outcome["hosts"]) > 1 else f"on {where}"
+    if not outcome.get("directly"):
+        verdict = f"does not take addresses of GPUs {where} ({outcome['why']}): pinned memory instead"
+    elif outcome.get("collectives"):
+        verdict = f"takes addresses of GPUs {where}"
+    else:
+        verdict = f"takes addresses of GPUs {where}, in messages only, which is all that hpcai needs"
+    if "not_kept" in outcome:
+        cached = f"which could not be kept ({outcome['not_kept']}); set HPCAI_CACHE to a folder that all nodes see"
+    elif len(outcome["hosts"]) > 1:
+        cached = "HPCAI_GPU_MPI=auto now uses this result"
+    else:
+        cached = "to use that between nodes, start the doctor on 2 nodes" if outcome.get("directly") else "the fabric may differ"
+    return f"{name} {verdict}; {cached}", True
 
 
-def trial(path: str) -> dict[str, Any]:
-    """Run a trial as a separate job on 2 ranks of this node, and return its outcome. The key `why` explains a failure."""
-    sibling = Path(sys.executable).with_name("mpirun")
-    launcher = str(sibling) if sibling.exists() else shutil.which("mpirun")
+def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
+    """Run a trial as a separate job on 2 ranks of one or two hosts, and return all that it has reported before it ended.
+
+    The key `why` explains a failure.
+    """
+    launched_by = launch().name
+    launcher = trial_job.command(launched_by, hosts, os.environ)
     if launcher is None:
-        return {"why": "not tried, as there is no mpirun"}
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHER_PREFIXES)}
-    environment |= OPEN_MPI_SETTINGS | TRIALS[path]
-    command = [launcher, "-n", "2", sys.executable, "-m", "hpcai.doctor.gpus", path]
+        return {"why": "no launcher here is known to start a trial"}
     try:
-        process = subprocess.run(
-            command, env=environment, capture_output=True, text=True, errors="replace", timeout=TRIAL_S + 20, check=False
+        process = subprocess.Popen(
+            [*launcher, sys.executable, "-m", "hpcai.doctor.gpus", path],
+            env=trial_job.environment(launched_by, hosts, os.environ),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            errors="replace",
         )
-    except subprocess.TimeoutExpired:
-        return {"why": f"a trial did not end within {TRIAL_S} s"}
-    for line in process.stdout.splitlines():
+    except OSError as error:
+        return {"why": f"{launcher[0]} cannot be started: {error.strerror}"}
+    printed, why = _await_end(process)
+    outcome = {"why": why}
+    for line in printed.splitlines():
         if line.startswith('{"'):
-            outcome: dict[str, Any] = json.loads(line)
-            return outcome
-    errors = [line for line in process.stderr.splitlines() if line.strip()] or ["no message"]
-    return {"why": f"a trial ended with exit code {process.returncode}: {one_line(RuntimeError(errors[-1]))}"}
+            with contextlib.suppress(ValueError):  # cut short by a crash
+                outcome |= json.loads(line)
+    return outcome
+
+
+def _await_end(process: subprocess.Popen[str]) -> tuple[str, str]:
+    """Return what a trial has printed, and how it has ended."""
+    try:
+        printed, errors = process.communicate(timeout=TRIAL_S + trial_job.STEP_WAIT_S)
+    except subprocess.TimeoutExpired as error:
+        process.terminate()  # unlike SIGKILL, this lets the launcher end its ranks
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(END_S)
+        process.kill()
+        process.wait()
+        return (error.stdout or b"").decode(errors="replace"), f"a trial did not end within {TRIAL_S} s"
+    lines = [line for line in errors.splitlines() if line.strip()] or ["no message"]
+    return printed, f"a trial ended with exit code {process.returncode}: {one_line(RuntimeError(lines[-1]))}"
 
 
 def main(path: str) -> int:
-    """Run the trial on this rank. Rank 0 prints the outcome as JSON."""
+    """Run the trial on this rank. Rank 0 prints each result as a line of JSON."""
     signal.alarm(TRIAL_S)  # ends the process even if a library hangs
+    os.environ.update(TRIALS[path])
     comm = job.init()
-    xp = device.gpu(comm.rank)
-    seconds = 0.0
+    if comm.size != 2:
+        raise UsageError(f"a trial expected 2 ranks, got {comm.size}")
+    xp = comm.on_all(lambda: device.gpu(launch().local_rank))
+    if path == "mpi":
+        _try_mpi(comm, xp)
+        return 0
+    seconds = _try_transfers(comm, xp)
+    transfers = device_of(comm, xp)
+    _report(comm, directly=transfers.peers is not None, why=transfers.why, seconds=seconds)
+    return 0
+
+
+def _try_mpi(comm: Communicator, xp: Any) -> None:
+    if not mpi_aware.takes_gpus(comm.transport):
+        _report(comm, why="the job encrypts its messages")
+        return
+    hosts = comm.allreduce_object([socket.gethostname()], _first_two)
+
+    def keep(support: mpi_aware.Support) -> None:
+        if comm.rank == 0:
+            try:
+                mpi_aware.keep(comm.transport.describe(), support, between_nodes=len(hosts) > 1)
+            except OSError as error:
+                _report(comm, not_kept=str(error))
+        _report(comm, hosts=hosts, directly=support.messages, collectives=support.collectives)
+        comm.barrier()
+
+    keep(mpi_aware.Support())
+    _try_transfers(comm, xp)
+    keep(mpi_aware.Support(messages=True))
+    _try_library_collectives(comm, xp)
+    keep(mpi_aware.Support(messages=True, collectives=True))
+
+
+def _report(comm: Communicator, **results: object) -> None:
+    if comm.rank == 0:
+        print(json.dumps(results), flush=True)
+
+
+def _values(nbytes: int, rank: int) -> Array:
+    return (np.arange(nbytes // 4) % 1021 * (rank + 1)).astype(np.float32)
+
+
+def _require_equal(comm: Communicator, x: Array, expected: Array, name: str) -> None:
+    if not votes.all_true(comm, np.array_equal(to_host(x), expected)):
+        raise HpcaiError(f"{name} of {counted(x.nbytes, 'byte')} are wrong")
+
+
+def _try_transfers(comm: Communicator, xp: Any) -> float:
+    """Send and reduce arrays of all SIZES, and return the seconds of the last all-reduce. Raises: HpcaiError (wrong values)."""
+    other, seconds = 1 - comm.rank, 0.0
     for nbytes in SIZES:
-        index = xp.arange(nbytes // 4, dtype=np.int64) % 1021
-        x = comm.adopt((index * (comm.rank + 1)).astype(np.float32))
-        comm.allreduce(x)
-        if not bool((x == index * (comm.size * (comm.size + 1) // 2)).all()):
-            raise HpcaiError(f"sums of {counted(nbytes, 'byte')} are wrong")
+        own, others = _values(nbytes, comm.rank), _values(nbytes, other)
+        for sender, receiver in ((xp, xp), (xp, np), (np, xp)):
+            received = receiver.empty(own.shape, own.dtype)
+            for request in (comm.irecv(received, other), comm.isend(sender.asarray(own), other)):
+                request.wait()
+            _require_equal(comm, received, others, "messages")
+        x = comm.adopt(xp.asarray(own))
+        _require_equal(comm, comm.allreduce(x), own + others, "sums")
         begin = time.perf_counter()
         comm.allreduce(x)
         device.synchronize(x)
         seconds = time.perf_counter() - begin
-    transfers = device_of(comm, xp)
-    directly = transfers.peers is not None if path == "node" else transfers.mpi_takes_gpus
-    outcome = {"directly": directly, "why": transfers.why, "seconds": seconds}
-    if comm.rank == 0:
-        print(json.dumps(outcome), flush=True)
-    return 0
+    return seconds
+
+
+def _try_library_collectives(comm: Communicator, xp: Any) -> None:
+    """Give GPU arrays to the library's own collectives. Raises: HpcaiError (wrong values)."""
+    MPI, world = library.load(), comm.mpi
+    for nbytes in SIZES:
+        first, second = (np.split(_values(nbytes, rank), 2) for rank in range(2))
+        sums = [a + b for a, b in zip(first, second, strict=True)]
+        calls = (
+            (partial(world.Allreduce, MPI.IN_PLACE), sums),
+            (partial(world.Reduce_scatter_block, MPI.IN_PLACE), [sums[comm.rank]]),
+            (partial(world.Allgather, MPI.IN_PLACE), [first[0], second[1]]),
+            (partial(world.Alltoall, MPI.IN_PLACE), [first[comm.rank], second[comm.rank]]),
+            (world.Bcast, first),
+        )
+        for call, parts in calls:
+            x, expected = xp.asarray(_values(nbytes, comm.rank)), np.concatenate(parts)
+            device.synchronize(x)
+            call([MPI.buffer.fromaddress(device.address(x), x.nbytes), MPI.FLOAT])
+            _require_equal(comm, x[: expected.size], expected, "MPI's collectives")
 
 
 if __name__ == "__main__":

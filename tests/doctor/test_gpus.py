@@ -1,7 +1,10 @@
 """What the doctor finds of GPUs: each way is tried in a job of its own, so one that crashes is a finding."""
 
+import json
 import os
-import subprocess
+import re
+import socket
+import sys
 import threading
 from types import SimpleNamespace
 
@@ -9,10 +12,12 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.gpu import mpi_aware
-from hpcai.doctor import gpus
+from hpcai.doctor import gpus, trial_job
 from hpcai.ops import native
 from tests import device
-from tests.command import environment, needs_mpirun
+from tests.command import MPIRUN, environment, needs_mpirun
+from tests.submit import slurm_cluster
+from tests.submit.test_slurm import OPEN_MPI
 
 pytestmark = [
     needs_mpirun,
@@ -33,23 +38,28 @@ def gpu_findings():
 
 
 @pytest.mark.slow
-def test_addresses_of_gpus_are_given_to_mpi_where_a_trial_ended_well(monkeypatch):
+def test_a_trial_on_one_node_does_not_count_between_nodes(monkeypatch, tmp_path):
     monkeypatch.setenv("STANDIN_FAULTS", "aware")
     findings = gpu_findings()
-    assert "stand-in of a GPU, device 0 of 1 device; driver for CUDA 13.0" in findings["GPU"][0]
+    assert ", device 0 of 1 device; driver for CUDA 13.0" in findings["GPU"][0]
     assert findings["between ranks"][0].startswith("a node's ranks address each other's GPUs (16 MiB reduced on 2 ranks in ")
-    assert "takes addresses of GPUs; between nodes HPCAI_GPU_MPI=auto now uses this result" in findings["GPUs and MPI"][0]
-    assert threads.run(1, lambda comm: mpi_aware.known(comm.transport.describe())) == [True]
+    assert f"takes addresses of GPUs on {socket.gethostname()}; to use that between nodes" in findings["GPUs and MPI"][0]
+    assert cached(tmp_path) == {"on one node": {"messages": True, "collectives": True}}
 
 
 @pytest.mark.slow
-def test_a_trial_that_crashes_is_a_finding(monkeypatch):
+def test_a_trial_that_crashes_is_a_finding(monkeypatch, tmp_path):
     """In both: one GPU cannot be opened by another process, and the MPI library knows nothing of GPUs."""
     monkeypatch.setenv("STANDIN_FAULTS", "crash")
     findings = gpu_findings()
     assert findings["between ranks"][0].startswith("arrays go through pinned memory of the hosts: a trial ended with exit code ")
-    assert "does not take addresses of GPUs (a trial ended with exit code " in findings["GPUs and MPI"][0]
-    assert threads.run(1, lambda comm: mpi_aware.known(comm.transport.describe())) == [False]
+    assert re.search(r"does not take addresses of GPUs on \S+ \(a trial ended with exit code ", findings["GPUs and MPI"][0])
+    assert cached(tmp_path) == {"on one node": {"messages": False, "collectives": False}}
+
+
+def cached(folder):
+    entries = json.loads((folder / "gpu_mpi.json").read_text())
+    return {re.search("on one node|between nodes", key)[0]: entry for key, entry in entries.items()}
 
 
 def test_without_a_gpu_there_is_one_line(monkeypatch):
@@ -80,33 +90,101 @@ def test_ranks_are_isolated_by_cgroups_and_not_by_cuda_visible_devices(monkeypat
     environ = SimpleNamespace(get=lambda name: str(local.rank))
     monkeypatch.setattr(gpus, "os", SimpleNamespace(**vars(os) | {"open": open_device, "environ": environ}))
     monkeypatch.setattr(gpus, "DEVICE_FILES", tmp_path)
-    monkeypatch.setattr(gpus, "trial", lambda way: {"why": "not tried"})
+    monkeypatch.setattr(gpus, "trial", lambda way, hosts: {"why": "not tried"})
     assert threads.run(2, program) == [["visible GPUs"] if cgroups else []] * 2
 
 
 @pytest.mark.parametrize("version, too_old", [("2.1.1", True), ("2.1.2", False), ("2.10.0", False)])
 def test_a_numpy_that_is_too_old_for_bf16_is_a_finding(monkeypatch, version, too_old):
     monkeypatch.setattr("numpy.__version__", version)
-    monkeypatch.setattr(gpus, "trial", lambda way: {"why": "not tried"})
+    monkeypatch.setattr(gpus, "trial", lambda way, hosts: {"why": "not tried"})
     assert ("bf16 on GPUs" in gpu_findings()) == too_old
 
 
-def test_a_trial_that_hangs_or_has_no_launcher_is_a_finding(monkeypatch, tmp_path):
-    def hang(command, timeout, **options):
-        raise subprocess.TimeoutExpired(command, timeout)
+def test_a_trial_that_hangs_keeps_what_it_has_reported(monkeypatch):
+    hanging = ["sh", "-c", """echo '{"hosts": ["a", "b"], "directly": true}'; echo '{"cut'; exec sleep 100"""]
+    monkeypatch.setattr(trial_job, "command", lambda *_: hanging)
+    monkeypatch.setattr(trial_job, "STEP_WAIT_S", 0)
+    monkeypatch.setattr(gpus, "TRIAL_S", 2)
+    outcome = gpus.trial("mpi", ["a", "b"])
+    assert outcome == {"hosts": ["a", "b"], "directly": True, "why": "a trial did not end within 2 s"}
+    assert "takes addresses of GPUs between a and b, in messages only" in gpus._mpi(outcome, "MPICH")[0]
 
-    way = next(iter(gpus.TRIALS))
-    monkeypatch.setattr(subprocess, "run", hang)
-    assert gpus.trial(way) == {"why": f"a trial did not end within {gpus.TRIAL_S} s"}
-    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+
+def test_without_a_launcher_the_finding_tells_how_to_start_the_trial(monkeypatch, tmp_path):
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert gpus.trial(way) == {"why": "not tried, as there is no mpirun"}
+    text, _ = gpus._mpi(gpus.trial("mpi", ["a", "b"]), "MPICH")
+    assert text == f"not tried (no launcher here is known to start a trial); {gpus.BY_HAND}"
 
 
+@pytest.mark.slow
 def test_a_result_that_cannot_be_cached_is_still_reported(monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path / "file" / "cache"))
-    text, fine = gpus._mpi({"directly": True}, "MPICH")
-    assert text.startswith("MPICH takes addresses of GPUs; which could not be kept")
-    assert text.endswith("set HPCAI_CACHE to a folder")
+    monkeypatch.setenv("STANDIN_FAULTS", "aware")
+    text, fine = gpus._mpi(gpus.trial("mpi", ["here"]), "MPICH")
+    assert re.match(r"MPICH takes addresses of GPUs on \S+; which could not be kept", text)
     assert fine
+
+
+def test_a_result_holds_only_for_the_settings_and_the_build_of_its_trial(monkeypatch, tmp_path):
+    library = tmp_path / "libmpi.so.12"
+    library.write_bytes(b"with CUDA")
+    monkeypatch.setattr(mpi_aware.host, "mapped_files", lambda: {str(library)})
+    monkeypatch.setenv("MPICH_GPU_SUPPORT_ENABLED", "1")
+    mpi_aware.keep("MPICH", mpi_aware.Support(messages=True))
+    assert mpi_aware.known("MPICH") == mpi_aware.Support(messages=True)
+    with monkeypatch.context() as patch:
+        patch.delenv("MPICH_GPU_SUPPORT_ENABLED")
+        assert mpi_aware.known("MPICH") is None
+    library.write_bytes(b"without")
+    assert mpi_aware.known("MPICH") is None
+
+
+ON_THE_NODES = """
+import hpcai
+from hpcai.doctor import gpus
+comm = hpcai.init()
+for name, text, fine in gpus.findings(comm):
+    if comm.rank == 0:
+        print(name, text, flush=True)
+"""
+
+LATER = """
+import socket, hpcai
+from hpcai.comm.gpu import mpi_aware
+print(socket.gethostname(), mpi_aware.is_allowed(hpcai.init().transport), flush=True)
+"""
+
+
+@pytest.fixture(scope="module")
+def slurm():
+    if why := slurm_cluster.refused():
+        pytest.skip(why)
+    cluster = slurm_cluster.Cluster()
+    yield cluster
+    cluster.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", ["srun", "mpirun"])
+@pytest.mark.parametrize("is_aware", [True, False])
+def test_the_trial_runs_between_nodes_of_slurm_and_other_nodes_find_its_result(slurm, tmp_path, launcher, is_aware):
+    srun = f"srun --mpi={'pmix' if OPEN_MPI else 'pmi2'}"
+    (tmp_path / "doctor.py").write_text(ON_THE_NODES)
+    (tmp_path / "later.py").write_text(LATER)
+    variables = os.environ | {"STANDIN_FAULTS": "aware" * is_aware}
+
+    def run(nodes, start, program):
+        log = tmp_path / f"{program}.log"
+        options = ("--parsable", f"--nodelist={nodes}", "--ntasks-per-node=1", "--exclusive", f"--output={log}")
+        job = slurm.say("sbatch", *options, f"--wrap={start} {sys.executable} {tmp_path / program}", env=variables)
+        assert slurm.ends(job, 280) == "COMPLETED", log.read_text()
+        return log.read_text()
+
+    printed = run("node1,node2", srun if launcher == "srun" else MPIRUN, "doctor.py")
+    assert "a node's ranks address each other's GPUs" in printed
+    assert f"{'takes' if is_aware else 'does not take'} addresses of GPUs between node1 and node2" in printed
+    assert cached(tmp_path) == {"between nodes": {"messages": is_aware, "collectives": is_aware}}
+    assert f"node3 {is_aware}" in run("node3", srun, "later.py")

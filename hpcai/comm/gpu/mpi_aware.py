@@ -1,40 +1,92 @@
 """Whether the MPI library accepts GPU addresses (CUDA-aware MPI).
 
 Libraries answer this question wrongly in both directions, and a wrong yes is a crash. So MPI gets GPU addresses only if
-`python -m hpcai.doctor` has tried that in a separate job and cached the result, or if HPCAI_GPU_MPI=1.
+HPCAI_GPU_MPI=1, or if a trial between two nodes has succeeded (see doctor/gpus.py). Its result is cached for the library's build,
+its settings and the kind of node, so that it holds on all nodes of that kind.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from hpcai.comm import tuning_cache, votes
+from hpcai.comm.launch import host
 from hpcai.comm.protocols import Transport, is_encrypted
 
 FILE = "gpu_mpi"
 """The name of the cache file with the results."""
 
+SETTINGS = (
+    *("MPICH_GPU_SUPPORT_ENABLED", "MPIR_CVAR_ENABLE_GPU", "MPIR_CVAR_CH4_NETMOD", "MV2_USE_CUDA", "MVP_USE_CUDA"),
+    *("I_MPI_OFFLOAD", "I_MPI_OFFLOAD_MODE", "I_MPI_OFI_PROVIDER", "PSP_CUDA", "PSM2_CUDA", "PSM3_CUDA"),
+    *("OMPI_MCA_pml", "OMPI_MCA_btl", "OMPI_MCA_mtl", "OMPI_MCA_accelerator", "OMPI_MCA_opal_cuda_support"),
+    *("UCX_TLS", "FI_PROVIDER", "FI_HMEM"),
+)
+"""The variables that switch a library's support of GPUs, or choose the transports that may lack it."""
+
+
+class Support(NamedTuple):
+    """Which calls take GPU addresses. messages: point-to-point calls, which are all that hpcai needs. collectives: the library's
+    own, with which the benchmark compares; they may crash where messages work.
+    """
+
+    messages: bool = False
+    collectives: bool = False
+
 
 def takes_gpus(transport: Transport) -> bool:
-    """Return whether MPI may get GPU addresses; all ranks get the same answer. Collective."""
+    """Return whether `is_allowed` on all ranks. Collective."""
+    return votes.all_true(transport, is_allowed(transport))
+
+
+def is_allowed(transport: Transport) -> bool:
+    """Return whether this rank may give MPI the addresses of GPUs in messages."""
+    return _support(transport, between_nodes=True).messages
+
+
+def collectives_take_gpus(transport: Transport, nodes: int) -> bool:
+    """Return whether the library's own collectives may get GPU addresses, on all ranks of this many nodes. Collective."""
+    return votes.all_true(transport, _support(transport, between_nodes=nodes > 1).collectives)
+
+
+def _support(transport: Transport, between_nodes: bool) -> Support:
+    if not hasattr(transport, "library_allreduce") or is_encrypted(transport):
+        return Support()
     setting = os.environ.get("HPCAI_GPU_MPI") or "auto"
-    allowed = hasattr(transport, "library_allreduce") and (
-        setting == "1" or (setting == "auto" and bool(known(transport.describe())))
-    )
-    return votes.all_true(transport, allowed and not is_encrypted(transport))
+    if setting != "auto":
+        return Support(messages=setting == "1", collectives=setting == "1")
+    return known(transport.describe(), between_nodes) or Support()
 
 
-def known(library: str) -> bool | None:
-    """Return the cached result for this MPI library on this machine; None if it has not been tried."""
-    return tuning_cache.read(FILE, lambda entry: bool(entry["works"])).get(_key(library))
+def known(library: str, between_nodes: bool = True) -> Support | None:
+    """Return the cached result for the MPI library of this process, given its name; None if it has not been tried."""
+    return tuning_cache.read(FILE, _parse).get(_key(library, between_nodes))
 
 
-def keep(library: str, works: bool) -> Path:
+def keep(library: str, support: Support, between_nodes: bool = True) -> Path:
     """Cache the result, and return the file's path. Raises: OSError."""
-    results = tuning_cache.read(FILE, lambda entry: bool(entry["works"])) | {_key(library): works}
-    return tuning_cache.write(FILE, {name: {"works": outcome} for name, outcome in results.items()})
+    return tuning_cache.write(FILE, {_key(library, between_nodes): support._asdict()})
 
 
-def _key(library: str) -> str:
-    return f"{library} on {tuning_cache.machine()}"
+def _parse(entry: Mapping[str, Any]) -> Support:
+    return Support(messages=entry["messages"] is True, collectives=entry["collectives"] is True)
+
+
+def _key(library: str, between_nodes: bool) -> str:
+    settings = [f"{name}={os.environ[name]}" for name in SETTINGS if name in os.environ]
+    where = "between nodes" if between_nodes else "on one node"
+    return ", ".join([library, *_library_files(), *settings, f"{where} of {tuning_cache.machine()}"])
+
+
+def _library_files() -> list[str]:
+    """Return names and sizes of MPI's libraries. Sites build one version with and without CUDA; paths change with staging."""
+    files = []
+    for path in map(Path, host.mapped_files()):
+        if path.name.startswith("libmpi"):
+            with contextlib.suppress(OSError):
+                files.append(f"{path.name} of {path.stat().st_size} bytes")
+    return sorted(files)

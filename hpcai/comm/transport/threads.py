@@ -20,7 +20,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import RankFailed, UsageError
 
 LANES = 7
-"""The number of lanes: two for the ring, one for all-to-all beside it, four for messages (see message.py)."""
+"""The lanes of host arrays: two for the ring, one for all-to-all beside it, four for messages (see message.py)."""
 
 SPLIT_TAG = -1
 """The tag of the groups that `split` makes; a program's tags are not negative."""

@@ -1,0 +1,209 @@
+"""Messages of GPU arrays, on each way: values, order, streams, copies through the host, and errors."""
+
+import itertools
+import sys
+import threading
+
+import numpy as np
+import pytest
+
+from hpcai.comm import message, threads
+from hpcai.comm.gpu import messages, slots
+from hpcai.core.xp import bfloat16, to_host
+from hpcai.errors import RankFailed, RankMismatch, StallError
+from tests import device
+from tests.command import needs_mpirun, run
+
+LENGTHS = (0, 1, 2048, 2049, 9000)
+"""Of f32 arrays: empty, short, the longest that travels with a header, and several pieces."""
+
+PIECE_BYTES = 10_000
+
+
+def values(n, seed):
+    return np.random.default_rng(seed).random(n, np.float32)
+
+
+def written_late(xp, host):
+    """Return an array that the GPU has yet to write."""
+    return host.copy() if xp is np else xp.asarray(host).copy()
+
+
+def arrays_arrive_in_order(comm, xp):
+    """Both ranks send before they receive, between all kinds of memory, and overwrite what they have sent at once."""
+    other = 1 - comm.rank
+    cases = list(itertools.product(LENGTHS, (xp, np), (xp, np)))
+    for i, (n, sender, _) in enumerate(cases):
+        x = written_late(sender, values(n, [comm.rank, i]))
+        comm.send(x, other, i // 2 % 2)
+        x.fill(0)
+    received = [receiver.empty(n, np.float32) for n, _, receiver in cases]
+    for x in received:
+        x.fill(0)  # must not overtake the message
+    for request in [comm.irecv(x, other, i // 2 % 2) for i, x in enumerate(received)][::-1]:
+        request.wait()
+    for i, x in enumerate(received):
+        assert np.array_equal(to_host(x), values(x.size, [other, i])), cases[i]
+    comm.barrier()
+
+
+def memory_is_reused_in_stream_order(comm, xp):
+    """Each rank has one array and a stream of its own; the hosts never wait for the values."""
+    other, copies = 1 - comm.rank, []
+    with xp.cuda.Stream(non_blocking=True):
+        sources = [xp.asarray(values(5000, [comm.rank, i])) for i in range(8)]
+        x, y = xp.empty(5000, np.float32), xp.empty(5000, np.float32)
+        for i, source in enumerate(sources):
+            x[...] = source
+            send, receive = (message.send_bare, message.receive_bare) if i % 2 else (type(comm).isend, type(comm).irecv)
+            requests = [receive(comm, y, other, 0), send(comm, x, other, 0)]
+            for request in requests:
+                request.wait()
+            copies.append(y.copy())
+        for i, copy in enumerate(copies):
+            assert np.array_equal(copy.get(), values(5000, [other, i]))
+
+
+def layouts_are_checked_as_on_the_host(comm, xp):
+    matrix = values(6000, 0).reshape(60, 100)
+    sent = [matrix.T, matrix.T, matrix, matrix[:2], matrix.astype(bfloat16), matrix]
+    if comm.rank == 0:
+        for host in sent:
+            comm.isend(xp.asarray(host.T).T if host.flags.fnc else xp.asarray(host), 1).wait()
+        return
+    assert np.array_equal(comm.recv(xp.empty((100, 60), np.float32, order="F"), 0).get(), matrix.T)
+    untouched = xp.asarray(np.ones((100, 60), np.float32))
+    for words in ("which sent 24,000 bytes, Fortran-ordered float32", "dtype and shape must be", "which sent 800 bytes"):
+        with pytest.raises(RankMismatch, match=words):
+            comm.recv(untouched, 0)
+    assert untouched.get().all()
+    assert comm.recv(xp.empty((60, 100), bfloat16), 0).get().tobytes() == sent[4].tobytes()
+    as_bytes = xp.empty(matrix.nbytes, np.uint8)
+    request = comm.receive(as_bytes, 0)
+    while not request.done():
+        pass
+    assert as_bytes.get().tobytes() == matrix.tobytes()
+
+
+def a_rank_sends_to_itself(comm, xp):
+    comm.send(written_late(xp, values(5000, 1)), comm.rank)
+    x = xp.empty(5000, np.float32)
+    comm.receive(x, comm.rank).wait()
+    assert np.array_equal(x.get(), values(5000, 1))
+
+
+def calls_of_repeated_messages(comm, xp):
+    """Return the kinds of this rank's calls of CUDA in an exchange, after the same exchange has run before."""
+    other = 1 - comm.rank
+    x, y = xp.asarray(values(9000, 0)), xp.empty(9000, np.float32)
+    for _ in range(2):
+        xp.cuda.Device().synchronize()
+        comm.barrier()
+        with device.calls() as calls:
+            for request in (comm.irecv(y, other), comm.isend(x, other)):
+                request.wait()
+    return {call.kind for call in calls if call.thread == threading.get_ident()} - {"poll"}
+
+
+LAWS = (arrays_arrive_in_order, memory_is_reused_in_stream_order, layouts_are_checked_as_on_the_host, a_rank_sends_to_itself)
+
+THROUGH_HOST = {"to host", "to device"}
+
+
+@pytest.fixture
+def xp(monkeypatch):
+    monkeypatch.setattr(messages, "PIECE_BYTES", PIECE_BYTES)
+    return device.library("cupy")
+
+
+@pytest.mark.parametrize("ranks_per_node", ["2", "1"])
+@pytest.mark.parametrize("law", LAWS)
+def test_between_threads(xp, monkeypatch, law, ranks_per_node):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", ranks_per_node)
+    threads.run(2, lambda comm: law(comm, xp))
+
+
+@device.only_standin
+def test_threads_copy_on_the_gpu_and_neither_wait_nor_allocate(xp):
+    assert threads.run(2, lambda comm: calls_of_repeated_messages(comm, xp)) == [{"on device"}] * 2
+
+
+def test_a_receive_ends_with_the_timeout_or_the_failure_of_the_sender(xp):
+    def waits_in_vain(comm):
+        comm.limit_waits(0.05)
+        if comm.rank == 1:
+            with pytest.raises(StallError, match="rank 1 waited 0.05 s"):
+                comm.recv(xp.empty(3, np.float32), 0)
+
+    def loses_the_sender(comm):
+        if comm.rank == 0:
+            raise KeyError("lost")
+        with pytest.raises(RankFailed):
+            comm.recv(xp.empty(3, np.float32), 0)
+
+    threads.run(2, waits_in_vain)
+    with pytest.raises(KeyError):
+        threads.run(2, loses_the_sender)
+
+
+def between_processes():
+    """Run on 2 ranks of a launcher. The argument "refuse" makes rank 1's driver refuse IPC handles."""
+    import hpcai
+
+    comm, xp = hpcai.init(), device.library("cupy")
+    messages.PIECE_BYTES = PIECE_BYTES
+
+    def refuse(*arguments):
+        raise xp.cuda.runtime.CUDARuntimeError(205)
+
+    if "refuse" in sys.argv and comm.rank == 1:
+        slots.open_slot = refuse
+    for law in LAWS:
+        law(comm, xp)
+    kinds = calls_of_repeated_messages(comm, xp)
+    if comm.rank == 0:
+        print(*sorted(kinds), sep=",")
+
+
+AWARE = {"HPCAI_GPU_MPI": "1", "STANDIN_FAULTS": "aware"}
+WAYS = {
+    "CUDA IPC": ((), {}, {"on device"}),
+    "refused IPC": (("refuse",), {}, {"on device", "to host"}),
+    "CUDA-aware MPI": ((), {"HPCAI_RANKS_PER_NODE": "1", **AWARE}, {""}),
+    "pinned memory": ((), {"HPCAI_RANKS_PER_NODE": "1"}, THROUGH_HOST),
+    "TLS": ((), {"HPCAI_RANKS_PER_NODE": "1", "HPCAI_ENCRYPT": "1", **AWARE}, THROUGH_HOST),
+}
+
+
+@needs_mpirun
+@device.only_standin
+@pytest.mark.slow
+@pytest.mark.parametrize("way", WAYS)
+def test_between_processes(way, tmp_path):
+    arguments, variables, kinds = WAYS[way]
+    program = ("-c", f"import {__name__} as tests; tests.between_processes()")
+    code, printed, errors = run(2, *arguments, program=program, HPCAI_TIMEOUT_S="60", XDG_CONFIG_HOME=str(tmp_path), **variables)
+    assert code == 0, errors
+    assert set(printed.rstrip("\n").split(",")) == kinds
+    assert errors.count("go through the hosts") == (way == "refused IPC")
+
+
+WITHOUT_GPU = """
+import sys, numpy as np, hpcai
+from tests import device
+comm = hpcai.init()
+if comm.rank == 1:
+    sys.modules["cupy"] = None
+for n in (3, 5000, 3):
+    if comm.rank == 0:
+        comm.send(device.library("cupy").asarray(np.arange(n)), 1)
+    else:
+        assert (comm.recv(np.empty(n, np.int64), 0) == np.arange(n)).all()
+"""
+
+
+@needs_mpirun
+@pytest.mark.slow
+def test_a_process_without_a_gpu_receives_from_a_gpu_whose_program_has_ended():
+    code, _, errors = run(2, program=("-c", WITHOUT_GPU), HPCAI_TIMEOUT_S="60")
+    assert code == 0, errors
