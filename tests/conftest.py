@@ -114,6 +114,17 @@ def signals_end_with_their_test():
             signal.signal(number, handler)
 
 
+@pytest.fixture(autouse=True)
+def gpu_work_ends_with_its_test():
+    """Finish the late work of the simulated GPU. Its errors fail this test, and not all later ones."""
+    yield
+    if machine := sys.modules.get("tests.standin.simulated.machine"):
+        machine.drain()
+        errors, machine.errors[:] = machine.errors[:], []
+        if errors:
+            raise errors[0]
+
+
 @pytest.fixture
 def clean_environment(monkeypatch):
     """No hpcai options from the environment."""

@@ -1,4 +1,8 @@
-"""Device arrays for tests: from the stand-in for cupy in tests/standin, or from the installed cupy with HPCAI_CUPY=real."""
+"""Device arrays for tests: cupy on the simulated GPU of tests/standin.
+
+HPCAI_CUPY=real takes the installed cupy and a real GPU. With HPCAI_CUPY=required, tests fail where the simulated GPU cannot run,
+instead of being skipped.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +18,54 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from hpcai.core.xp import to_host, to_library
+from hpcai.core.xp import to_host as to_host
+from hpcai.core.xp import to_library
+from tests.standin.simulated import calls as simulated_calls
+from tests.standin.simulated import wheel
 
 STANDIN = str(Path(__file__).with_name("standin"))
 REAL = os.environ.get("HPCAI_CUPY") == "real"
-only_standin = pytest.mark.skipif(REAL, reason="cupy counts no copies, and a GPU has no faults on request")
+REQUIRED = os.environ.get("HPCAI_CUPY") == "required"
+PROBLEM = "" if REAL else wheel.problem()
+
+needs_gpu = pytest.mark.skipif(bool(PROBLEM) and not REQUIRED, reason=PROBLEM)
+"""For tests that start processes with cupy. `library` skips the others."""
+
+only_standin = pytest.mark.skipif(REAL, reason="a real GPU counts no calls, and has no faults on request") if REAL else needs_gpu
 
 
 def library(name: str) -> Any:
     """Import and return "numpy" or "cupy"."""
-    if name == "cupy" and "libasan" in os.environ.get("LD_PRELOAD", ""):
-        pytest.skip("what a device runs is not compiled with AddressSanitizer")
-    if not REAL and STANDIN not in sys.path:
-        sys.path.insert(0, STANDIN)
+    if name == "cupy":
+        if "libasan" in os.environ.get("LD_PRELOAD", ""):
+            pytest.skip("what a device runs is not compiled with AddressSanitizer")
+        if PROBLEM and not REQUIRED:
+            pytest.skip(PROBLEM, allow_module_level=True)
+        if not REAL and STANDIN not in sys.path:
+            sys.path.insert(0, STANDIN)
     return importlib.import_module(name)
+
+
+@contextmanager
+def guarded(side: str = "end", alignment: int = 16) -> Iterator[None]:
+    """Let each array that this thread makes "end" or "begin" at a guard page, so that a kernel that reads beside it fails.
+
+    alignment: of an array's first byte. With its itemsize, nothing lies between its end and the page. A real GPU has no guards.
+    """
+    cupy = library("cupy")
+    if REAL:
+        yield
+        return
+    from tests.standin.simulated import guards
+
+    with cupy.cuda.using_allocator(guards.allocator(side, alignment)):
+        yield
+
+
+def pretend_capability(monkeypatch: pytest.MonkeyPatch, capability: str) -> None:
+    """Let `cupy.cuda.Device` report another compute capability, such as "75"."""
+    cuda = library("cupy").cuda
+    monkeypatch.setattr(cuda, "Device", type("Device", (cuda.device.Device,), {"compute_capability": capability}))
 
 
 def on(xp: Any, x: Any) -> Any:
@@ -84,7 +122,7 @@ def _write_back(x: Any, written: Any) -> None:
 def copies() -> Iterator[list[Any]]:
     """Yield a list that holds, after the body, its copies between host and device.
 
-    The real cupy does not count copies, so the list then stays empty.
+    A real GPU does not count copies, so the list then stays empty.
     """
     log, recorded = [] if REAL else library("cupy").copies.made, list[Any]()
     before = len(log)
@@ -114,13 +152,7 @@ class Call(NamedTuple):
 def calls(dry: bool = False) -> Iterator[list[Call]]:
     """Yield a list that holds, after the body, the calls of all threads. dry: count kernels and products, but run none."""
     library("cupy")
-    simulated, recorded = sys.modules["cupy_on_cpu"], list[Call]()
-    before, simulated.skip = len(simulated.log), dry
-    try:
+    recorded: list[Call] = []
+    with simulated_calls.recording(only_count=dry) as record:
         yield recorded
-    finally:
-        simulated.skip = False
-    recorded += map(Call._make, simulated.log[before:])
-
-
-__all__ = ["REAL", "across", "calls", "copies", "library", "off", "on", "only_standin", "to_host"]
+    recorded += map(Call._make, record)

@@ -154,13 +154,13 @@ def test_a_rank_that_ends_ends_the_job():
 def test_a_forgotten_synchronisation_shows(monkeypatch):
     """The stand-in's work is late: who reads without waiting finds what was there before."""
     xp = device.library("cupy")
-    from cupy.cuda import machine
+    from tests.standin.simulated import machine, memory
 
     x = xp.zeros(1000, np.uint8)
     xp.cuda.get_current_stream().synchronize()
     monkeypatch.setattr(machine, "LATE_S", 1000.0)
     x += 1
-    assert machine.bytes_at(x.data.ptr, 1000).sum() < 1000
+    assert memory.bytes_at(x.data.ptr, 1000).sum() < 1000
     assert x.get().sum() == 1000
 
 

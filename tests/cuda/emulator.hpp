@@ -4,20 +4,21 @@
 // goes on when nearly all others wait, so others overtake it as far as barriers let them. Shared memory is garbage when a block begins.
 //
 // A launch ends with a message instead of a result where a GPU would hang or read anything: threads that wait for one that has ended,
-// a lane outside its own mask, a lane that reads one outside the mask, a load or store at an address that is no multiple of its size.
+// a lane outside its own mask, a lane that reads one outside the mask, a load or store at an address that is no multiple of its size,
+// or at one that is not mapped, such as a guard page beside an array.
 #pragma once
 #include <csetjmp>
 #include <cstdarg>
 #include <cstdint>
 #include <cstdio>
+#include <cstdlib>
 #include <cstring>
-#include <mutex>
-#include <string>
 #include <type_traits>
 #include <utility>
-#include <vector>
 
 #include <link.h>
+#include <pthread.h>
+#include <signal.h>
 #include <sys/mman.h>
 #include <ucontext.h>
 
@@ -33,7 +34,7 @@ static uint3 threadIdx, blockIdx, blockDim, gridDim;
 
 namespace emulated {
 
-constexpr unsigned kLanes = 32, kEvery = 0xffffffffu;
+constexpr unsigned kLanes = 32, kMaxThreads = 1024, kEvery = 0xffffffffu;
 constexpr std::size_t kStackBytes = 256 << 10;
 
 struct Warp;
@@ -42,10 +43,10 @@ using Combine = std::uint64_t (*)(const Warp&, unsigned lane);
 struct Fiber {
     jmp_buf at;
     ucontext_t start;
-    bool begun = false, ended = false;
+    bool begun, ended;
     uint3 place;
     unsigned number;
-    const char* waits = nullptr;  // the call in which it waits
+    const char* waits;  // the call in which it waits
     unsigned mask;
     std::uint64_t value, result;
     unsigned source;
@@ -53,17 +54,17 @@ struct Fiber {
 
 struct Warp {
     Fiber* first;
-    unsigned lanes, arrived = 0;
+    unsigned lanes, arrived;
     std::uint64_t value(unsigned lane) const { return first[lane].value; }
 };
 
-static std::mutex one_launch;
 static jmp_buf scheduler, failed;
 static char message[400];
-static std::vector<Fiber*> fibers;
-static std::vector<Fiber> memory_of_fibers;
-static std::vector<Warp> warps;
-static std::vector<Fiber*> ready;
+static Fiber* fibers;  // room for kMaxThreads, of which `made` have a stack
+static unsigned made;
+static Warp warps[kMaxThreads / kLanes];
+static Fiber* ready[kMaxThreads];
+static unsigned ready_count;
 static Fiber* now;
 static unsigned at_barrier, ended, threads;
 static unsigned slow, slow_threads;  // thread i is slow if i / slow_threads == slow
@@ -79,7 +80,7 @@ static std::uint64_t drawn() {
 [[noreturn]] static void fail(const char* format, ...) {
     std::va_list more;
     va_start(more, format);
-    const int used = std::snprintf(message, sizeof message, "block %u, thread %u: ", blockIdx.x, now ? now->number : 0);
+    const int used = std::snprintf(message, sizeof message, "block %u, thread %u: ", blockIdx.x, now ? now->number : threadIdx.x);
     std::vsnprintf(message + used, sizeof message - std::size_t(used), format, more);
     va_end(more);
     _longjmp(failed, 1);
@@ -89,9 +90,15 @@ static void pause() {
     if (!_setjmp(now->at)) _longjmp(scheduler, 1);
 }
 
+static void make_ready(Fiber& one) {
+    one.waits = nullptr;
+    ready[ready_count++] = &one;
+}
+
 // Let any thread go on, this one too.
 static void yield() {
-    ready.push_back(now);
+    if (!now) return;  // a launch without fibers
+    make_ready(*now);
     pause();
 }
 
@@ -108,7 +115,7 @@ static void block_barrier(const char* call) {
     now->waits = call;
     if (++at_barrier == threads) {
         at_barrier = 0;
-        for (unsigned i = 0; i < threads; ++i) fibers[i]->waits = nullptr, ready.push_back(fibers[i]);
+        for (unsigned i = 0; i < threads; ++i) make_ready(fibers[i]);
     }
     pause();
 }
@@ -131,7 +138,7 @@ static std::uint64_t meet(const char* call, unsigned mask, std::uint64_t value, 
         for (unsigned other = 0; other < warp.lanes; ++other)
             if (mask >> other & 1) warp.first[other].result = combine(warp, other);
         for (unsigned other = 0; other < warp.lanes; ++other)
-            if (mask >> other & 1) warp.first[other].waits = nullptr, ready.push_back(&warp.first[other]);
+            if (mask >> other & 1) make_ready(warp.first[other]);
         warp.arrived &= ~mask;
     }
     pause();
@@ -180,21 +187,22 @@ static int spoil(dl_phdr_info* about, std::size_t, void* inside) {
 static thread_local char touched;  // makes the loader provide this thread's memory
 
 static void prepare(unsigned count) {
-    if (memory_of_fibers.size() < count) {
-        for (Fiber& old : memory_of_fibers) munmap(old.start.uc_stack.ss_sp, kStackBytes);
-        memory_of_fibers.assign(count, Fiber{});
-        fibers.clear();
-        for (Fiber& one : memory_of_fibers) {
-            getcontext(&one.start);
-            one.start.uc_stack.ss_sp = mmap(nullptr, kStackBytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-            one.start.uc_stack.ss_size = kStackBytes;
-            one.start.uc_link = nullptr;
-            makecontext(&one.start, live, 0);
-            fibers.push_back(&one);
-        }
+    if (!fibers) fibers = static_cast<Fiber*>(std::calloc(kMaxThreads, sizeof(Fiber)));
+    for (; made < count; ++made) {
+        Fiber& one = fibers[made];
+        void* stack = one.start.uc_stack.ss_sp;  // of a launch that failed
+        if (!stack) stack = mmap(nullptr, kStackBytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+        getcontext(&one.start);
+        one.start.uc_stack.ss_sp = stack;
+        one.start.uc_stack.ss_size = kStackBytes;
+        one.start.uc_link = nullptr;
+        makecontext(&one.start, live, 0);
+        one.begun = false;
     }
     threads = count;
 }
+
+static uint3 place_in(uint3 size, unsigned number) { return {number % size.x, number / size.x % size.y, number / size.x / size.y}; }
 
 static void resume(Fiber* one) {
     now = one;
@@ -208,67 +216,142 @@ static void resume(Fiber* one) {
 static void run_block() {
     touched = 0;
     dl_iterate_phdr(spoil, reinterpret_cast<void*>(&run_block));
-    at_barrier = ended = 0;
-    warps.clear(), ready.clear();
+    at_barrier = ended = ready_count = 0;
     for (unsigned i = 0; i < threads; ++i) {
-        Fiber& one = *fibers[i];
-        one.ended = false, one.waits = nullptr, one.number = i;
-        one.place = {i % blockDim.x, i / blockDim.x % blockDim.y, i / blockDim.x / blockDim.y};
-        if (i % kLanes == 0) warps.push_back({&one, threads - i < kLanes ? threads - i : kLanes});
-        ready.push_back(&one);
+        Fiber& one = fibers[i];
+        one.ended = false, one.number = i, one.place = place_in(blockDim, i);
+        if (i % kLanes == 0) warps[i / kLanes] = {&one, threads - i < kLanes ? threads - i : kLanes, 0};
+        make_ready(one);
     }
     slow_threads = drawn() % 2 ? kLanes : 1;
     slow = unsigned(drawn() % ((threads + slow_threads - 1) / slow_threads));
-    while (!ready.empty()) {
-        std::size_t chosen = drawn() % ready.size();
-        for (int i = 0; i < 32 && ready[chosen]->number / slow_threads == slow; ++i) chosen = drawn() % ready.size();
-        std::swap(ready[chosen], ready.back());
-        Fiber* next = ready.back();
-        ready.pop_back();
+    while (ready_count) {
+        std::size_t chosen = drawn() % ready_count;
+        for (int i = 0; i < 32 && ready[chosen]->number / slow_threads == slow; ++i) chosen = drawn() % ready_count;
+        Fiber* next = ready[chosen];
+        ready[chosen] = ready[--ready_count];
         resume(next);
     }
     for (unsigned i = 0; i < threads; ++i)
-        if (now = fibers[i]; now->waits) fail("waits in %s for ever; %u of %u threads have ended", now->waits, ended, threads);
+        if (now = &fibers[i]; now->waits) fail("waits in %s for ever; %u of %u threads have ended", now->waits, ended, threads);
 }
 
-// Each parameter as a letter of its kind and its bytes: P8, i8, u4, f4.
+static void run_blocks_on_fibers() {
+    prepare(blockDim.x * blockDim.y * blockDim.z);
+    const std::size_t blocks = std::size_t(gridDim.x) * gridDim.y * gridDim.z;
+    static unsigned* order;  // a launch that fails frees nothing
+    order = static_cast<unsigned*>(std::realloc(order, blocks * sizeof *order));
+    for (std::size_t i = 0; i < blocks; ++i) {
+        const std::size_t other = drawn() % (i + 1);
+        order[i] = order[other], order[other] = unsigned(i);
+    }
+    for (std::size_t i = 0; i < blocks; ++i) {
+        blockIdx = place_in(gridDim, order[i]);
+        run_block();
+    }
+}
+
+static void run_blocks_in_order() {
+    for (unsigned block = 0; block < gridDim.x * gridDim.y * gridDim.z; ++block) {
+        blockIdx = place_in(gridDim, block);
+        for (unsigned thread = 0; thread < blockDim.x * blockDim.y * blockDim.z; ++thread) {
+            threadIdx = place_in(blockDim, thread);
+            kernel(arguments);
+        }
+    }
+}
+
+// The kind of a parameter: pointer, struct, float, bool, signed or unsigned integer.
 template <class T>
-constexpr char letter = std::is_pointer_v<T> ? 'P' : std::is_floating_point_v<T> ? 'f' : std::is_same_v<T, bool> ? 'b' : std::is_signed_v<T> ? 'i' : 'u';
+constexpr char letter = std::is_pointer_v<T>          ? 'P'
+                        : std::is_class_v<T>          ? 'V'
+                        : std::is_floating_point_v<T> ? 'f'
+                        : std::is_same_v<T, bool>     ? 'b'
+                        : std::is_signed_v<T>         ? 'i'
+                                                      : 'u';
+
+// emulator.py has the same three structs.
+struct Row {
+    const char *name, *kinds;
+    const unsigned* sizes;
+    void (*run)(void**);
+};
+
+// Memory that is closed to the host. It is opened when the kernel first touches it, and closed again afterwards.
+struct Span {
+    char* begin;
+    std::size_t bytes;
+    bool is_open;
+};
+
+struct Launch {
+    const Row* row;
+    uint3 grid, block;
+    void** arguments;
+    std::uint64_t seed;
+    Span* spans;
+    std::size_t span_count;
+};
 
 template <auto>
 struct Entry;
 template <class... T, void (*entry)(T...)>
 struct Entry<entry> {
-    static constexpr char signature[] = {letter<T>..., 0};
-    static constexpr char sizes[] = {char('0' + sizeof(T))..., 0};
+    static constexpr char kinds[] = {letter<T>..., 0};
+    static constexpr unsigned sizes[] = {sizeof(T)..., 0};
     template <std::size_t... i>
     static void call(void** given, std::index_sequence<i...>) { entry(*static_cast<T*>(given[i])...); }
     static void run(void** given) { call(given, std::index_sequence_for<T...>()); }
+    static constexpr Row row(const char* name) { return {name, kinds, sizes, run}; }
 };
-struct Row { const char *name, *signature, *sizes; void (*run)(void**); };
 
-static const char* launch(const Row& row, const unsigned* grid, const unsigned* block, void** given, std::uint64_t seed) {
-    const std::lock_guard<std::mutex> alone(one_launch);
-    if (_setjmp(failed)) {
-        for (Fiber& one : memory_of_fibers) munmap(one.start.uc_stack.ss_sp, kStackBytes);
-        memory_of_fibers.clear();  // what they were doing is never finished
-        return message;
+static const Launch* running;
+static pthread_t running_thread;
+static struct sigaction outer_handler;
+
+static void on_fault(int, siginfo_t* about, void*) {
+    if (!pthread_equal(pthread_self(), running_thread)) {
+        sigaction(SIGSEGV, &outer_handler, nullptr);  // the host's own fault, which now happens again
+        return;
     }
-    gridDim = {grid[0], grid[1], grid[2]}, blockDim = {block[0], block[1], block[2]};
-    kernel = row.run, arguments = given, dice = seed * 0x9e3779b97f4a7c15u + 0x2545f4914f6cdd1du, now = nullptr;
-    prepare(block[0] * block[1] * block[2]);
-    static std::vector<unsigned> order;  // a launch that fails destroys nothing
-    order.resize(std::size_t(grid[0]) * grid[1] * grid[2]);
-    for (std::size_t i = 0; i < order.size(); ++i) {
-        const std::size_t other = drawn() % (i + 1);
-        order[i] = order[other], order[other] = unsigned(i);
+    const char* at = static_cast<char*>(about->si_addr);
+    for (Span* span = running->spans; span < running->spans + running->span_count; ++span) {
+        if (span->begin <= at && at < span->begin + span->bytes && !span->is_open) {
+            mprotect(span->begin, span->bytes, PROT_READ | PROT_WRITE);
+            span->is_open = true;
+            return;
+        }
     }
-    for (const unsigned i : order) {
-        blockIdx = {i % grid[0], i / grid[0] % grid[1], i / grid[0] / grid[1]};
-        run_block();
-    }
-    return nullptr;
+    fail("uses memory at %p, which is outside of its arrays", at);
 }
+
+// Returns null, or why the launch failed. One launch runs at a time in a process; emulator.py sees to that.
+static const char* run_launch(const Launch& launch, void (*run_blocks)()) {
+    running = &launch, running_thread = pthread_self();
+    gridDim = launch.grid, blockDim = launch.block;
+    kernel = launch.row->run, arguments = launch.arguments;
+    dice = launch.seed * 0x9e3779b97f4a7c15u + 0x2545f4914f6cdd1du, now = nullptr;
+    message[0] = 0;
+
+    struct sigaction handler = {};
+    handler.sa_sigaction = on_fault;
+    handler.sa_flags = SA_SIGINFO | SA_NODEFER;  // `fail` jumps out of it
+    sigaction(SIGSEGV, &handler, &outer_handler);
+    if (_setjmp(failed)) made = 0;  // what the fibers were doing is never finished
+    else run_blocks();
+    sigaction(SIGSEGV, &outer_handler, nullptr);
+
+    for (Span* span = running->spans; span < running->spans + running->span_count; ++span) {
+        if (span->is_open) mprotect(span->begin, span->bytes, PROT_NONE);
+        span->is_open = false;
+    }
+    return message[0] ? message : nullptr;
+}
+
+static inline const char* launch_on_fibers(const Launch& launch) { return run_launch(launch, run_blocks_on_fibers); }
+
+// For kernels in which no thread waits for another. It is faster, and shows no race.
+static inline const char* launch_in_order(const Launch& launch) { return run_launch(launch, run_blocks_in_order); }
 
 }  // namespace emulated
 

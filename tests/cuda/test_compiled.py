@@ -11,7 +11,6 @@ import pytest
 
 from hpcai.ops.gpu import compiled
 from tests import device as devices
-from tests.cuda import emulator
 from tests.cuda.launched import needs_compiler
 
 pytestmark = needs_compiler
@@ -37,17 +36,6 @@ def test_a_cached_binary_is_reused_until_a_header_changes(module, monkeypatch, t
     assert first.stat().st_mtime_ns == modified
     with (tmp_path / "kernels/include/hpcai/counter.hpp").open("a") as header:
         header.write("// changed\n")
-    module()
-    assert len([*(tmp_path / "kept").iterdir()]) == 2
-
-
-@devices.only_standin
-def test_a_binary_of_another_emulator_is_not_taken(module, monkeypatch, tmp_path):
-    monkeypatch.setenv("CUPY_CACHE_DIR", str(tmp_path / "kept"))
-    module()
-    changed = tmp_path / "emulator.hpp"
-    changed.write_text(emulator.HEADER.read_text() + "// changed\n")
-    monkeypatch.setattr(emulator, "HEADER", changed)
     module()
     assert len([*(tmp_path / "kept").iterdir()]) == 2
 

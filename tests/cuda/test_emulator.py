@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import numpy as np
 import pytest
 
-from tests.cuda.emulator import Module, compiled_text
+from tests.cuda.emulator import compiled_text
 from tests.cuda.launched import needs_compiler
 
 pytestmark = needs_compiler
@@ -104,24 +101,3 @@ def test_arguments_have_just_the_parameters_types(module):
     ):
         with pytest.raises(TypeError, match=words):
             module.launch("bits", 1, 32, arguments)
-
-
-SLOW = """
-#include <unistd.h>
-__asm__(".hidden strlen");  // else calls go to the C library's
-extern "C" std::size_t strlen(const char* text) noexcept {
-    usleep(1000);
-    std::size_t n = 0;
-    while (text[n]) ++n;
-    return n;
-}
-"""
-
-
-def test_threads_that_load_kernels_at_once_find_each_once(tmp_path):
-    """As ranks that are threads do at their first launch. The library counts letters slowly, so that each comes while others do."""
-    known = compiled_text(SLOW + TEXT)
-    copy = Path(shutil.copy(known.path, tmp_path))  # whose kernels nobody has asked for
-    with ThreadPoolExecutor(3) as threads:
-        actual = list(threads.map(Module, [copy] * 3))
-    assert [module.kernels for module in actual] == [known.kernels] * 3

@@ -188,9 +188,9 @@ def test_a_cupy_without_cuda_s_compiler_is_named(monkeypatch, cupy):
 
 @device.only_standin
 def test_a_v100_needs_cupy_for_cuda_12(monkeypatch, cupy):
-    monkeypatch.setattr(cupy.cuda.Device, "compute_capability", "75")
+    device.pretend_capability(monkeypatch, "75")
     assert placement.device.gpu(0) is cupy
-    monkeypatch.setattr(cupy.cuda.Device, "compute_capability", "70")
+    device.pretend_capability(monkeypatch, "70")
     with pytest.raises(UsageError, match=r"7\.5 or later for CUDA 13, got 7\.0; .* pip install 'cupy-cuda12x"):
         placement.device.gpu(0)
     monkeypatch.setattr(cupy.cuda.runtime, "runtimeGetVersion", lambda: 12090)

@@ -1,0 +1,1 @@
+"""A simulated GPU beneath the real cupy; ../README.md maps its files."""

@@ -1,0 +1,68 @@
+"""Puts the simulated GPU beneath cupy, and imports cupy."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import sys
+from importlib.machinery import PathFinder
+from types import ModuleType, SimpleNamespace
+
+from tests.cuda import emulator
+
+from . import wheel
+
+
+def load_cupy_into(cupy: ModuleType) -> None:
+    """Run the real cupy's code in the module that is being imported, for which other threads may already wait.
+
+    Raises: ImportError without the wheel or a compiler.
+    """
+    if problem := wheel.problem():
+        raise ImportError(problem)
+    folder = str(wheel.folder())
+    if folder not in sys.path:
+        sys.path.append(folder)
+    os.environ["CUPY_ACCELERATORS"] = ""  # CUB is compiled into the wheel, for real GPUs
+    os.environ["CUPY_CACHE_IN_MEMORY"] = "1"  # kernels.py keeps what was compiled
+    os.environ["CUPY_CACHE_DIR"] = str(emulator.KEPT)
+    _replace_cuda()
+
+    real = PathFinder.find_spec("cupy", [folder])
+    cupy.__file__ = cupy.__spec__.origin = real.origin
+    cupy.__path__[:] = real.submodule_search_locations
+    cupy.__loader__ = cupy.__spec__.loader = real.loader
+    real.loader.exec_module(cupy)
+    _complete(cupy)
+
+
+def _replace_cuda() -> None:
+    """Replace runtime, driver and libraries. cupy's compiled modules read the tables of functions when they are imported."""
+    from . import tables
+
+    for name, package in (("runtime", "api"), ("driver", "api"), ("nvrtc", "libs")):
+        real = importlib.import_module(f"cupy_backends.cuda.{package}.{name}")
+        tables.replace(real, importlib.import_module(f"{__package__}.{name}"))
+
+    from cuda import pathfinder
+    from cupy_backends.cuda import libs
+
+    from . import kernels
+
+    pathfinder.find_nvidia_header_directory = lambda name: str(kernels.INCLUDE)
+    for name in ("cublas", "cusolver", "nccl"):
+        library = importlib.import_module(f"{__package__}.{name}")
+        sys.modules[f"{libs.__name__}.{name}"] = library
+        setattr(libs, name, library)
+
+
+def _complete(cupy: ModuleType) -> None:
+    """Replace what cupy itself has compiled for real GPUs, and add what tests look at."""
+    from . import arguments, calls, machine, thrust
+
+    cupy.cuda.thrust.sort = thrust.sort
+    cupy.cuda.thrust.argsort = thrust.argsort
+    if not machine.DRY:
+        cupy.RawModule = arguments.checking(cupy.RawModule)
+    cupy.copies = SimpleNamespace(made=calls.copies)
+    cupy.cuda.machine = machine
