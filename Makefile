@@ -47,10 +47,15 @@ CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tes
 SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
     ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required
 
+# The cupy that runs on the simulated GPU of tests/standin, and the files of the tests that use it.
+CUPY_VERSION := 14.2
+CUPY := build/cupy/installed-$(CUPY_VERSION)-$(shell $(PYTHON) -c 'import sys; print(sys.implementation.cache_tag)')
+GPU_TESTS = $(sort $(wildcard tests/cuda/test_*.py) $(shell grep -rlE --include='test_*.py' 'tests(\.device| import .*\bdevice)' tests))
+
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
 
-.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-test torch-test torch-versions oracle-test torch-suite big many-hosts fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
+.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-wheel cupy-test volta-test torch-test torch-versions oracle-test torch-suite big many-hosts fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train
@@ -116,9 +121,14 @@ tsan:  ## the node's collectives with ThreadSanitizer, on ranks that are threads
 compilers: $(VENV)/dev-$(MPI)  ## wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64")
 	tests/compilers.sh $(COMPILERS)
 
-cupy-test: $(VENV)/dev-$(MPI)  ## without a GPU: the stand-in against real cupy, and the CUDA kernels compiled for V100
-	pip install -q --upgrade --no-deps --no-compile --target build/cupy 'cupy-cuda13x==14.2.*' cuda-pathfinder
-	HPCAI_SHARE=1 PYTHONPATH=build/cupy pytest -q tests/test_standin.py
+cupy-wheel: $(CUPY)  ## only install cupy for the simulated GPU, into build/cupy
+
+cupy-test: export HPCAI_CUPY := required
+cupy-test: $(VENV)/dev-$(MPI) volta-test  ## all cases of all GPU tests, with cupy on the simulated GPU
+	HPCAI_SHARE=1 pytest -q -n $(JOBS) --dist worksteal $(GPU_TESTS)
+	for n in 2 4; do HPCAI_SHARE=1 mpirun -n $$n pytest -q $$(grep -l mark.mpi $(GPU_TESTS)) || exit 1; done
+
+volta-test: $(VENV)/dev-$(MPI)  ## the CUDA kernels compiled for V100, by the NVRTC of CUDA 12
 	pip install -q --upgrade --no-deps --target build/nvrtc12 nvidia-cuda-nvrtc-cu12
 	PYTHONPATH=build/nvrtc12 pytest -q tests/cuda/test_nvidia.py -k volta
 
@@ -240,7 +250,11 @@ $(VENV)/run-$(MPI): $(VENV)/bin/python $(SOURCES)
 	pip install -q -e '.[$(MPI)]'
 	touch $@
 
-$(VENV)/dev-$(MPI): $(VENV)/bin/python $(SOURCES)
+# Not in the environments themselves, whose tests see a machine without cupy. Where there is no such wheel, GPU tests are skipped.
+$(CUPY): | $(VENV)/bin/python
+	-pip install -q --upgrade --no-deps --no-compile --target build/cupy 'cupy-cuda13x==$(CUPY_VERSION).*' cuda-pathfinder && touch $@
+
+$(VENV)/dev-$(MPI): $(VENV)/bin/python $(SOURCES) | $(CUPY)
 	@echo "Installing into $(VENV), which takes some minutes the first time"
 	pip install -q -e '.[$(MPI),$(EXTRAS)]'
 	touch $@ $(VENV)/run-$(MPI)

@@ -12,6 +12,8 @@ from tests.cuda import emulator
 
 from . import wheel
 
+MAX_ADDED_DEVICES = 8
+
 
 def load_cupy_into(cupy: ModuleType) -> None:
     """Run the real cupy's code in the module that is being imported, for which other threads may already wait.
@@ -66,3 +68,9 @@ def _complete(cupy: ModuleType) -> None:
         cupy.RawModule = arguments.checking(cupy.RawModule)
     cupy.copies = SimpleNamespace(made=calls.copies)
     cupy.cuda.machine = machine
+
+    # cupy's pool counts the devices at its first use, and tests add devices later.
+    devices = machine.devices
+    machine.devices = max(devices, MAX_ADDED_DEVICES)
+    cupy.get_default_memory_pool().used_bytes()
+    machine.devices = devices
