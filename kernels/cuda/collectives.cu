@@ -53,6 +53,42 @@ HPCAI_TILE void each_word(const char* a, const char* b, long nbytes, long lane, 
     }
 }
 
+// The work on a word. These are no lambdas, since NVRTC takes a generic lambda for a host function.
+struct CopyWord {
+    char* to;
+    const char* from;
+    template <class W>
+    HPCAI_TILE void operator()(W word, long at) const {
+        word.read(from + at);
+        word.write(to + at);
+    }
+};
+
+struct SwapWord {
+    char *a, *b;
+    template <class W>
+    HPCAI_TILE void operator()(W of_a, long at) const {
+        W of_b;
+        of_a.read(a + at);
+        of_b.read(b + at);
+        of_a.write(b + at);
+        of_b.write(a + at);
+    }
+};
+
+struct SpreadWord {
+    char* const* ranks;
+    int size, source;
+    long offset;
+    template <class W>
+    HPCAI_TILE void operator()(W word, long at) const {
+        word.read(global(ranks[source]) + offset + at);
+#pragma unroll 1
+        for (int rank = 0; rank < size; ++rank)
+            if (rank != source) word.write(global(ranks[rank]) + offset + at);
+    }
+};
+
 // work(out, x, bytes of x, lane) for each lane of each span.
 template <class Work>
 HPCAI_TILE void each_span(char* out, const char* x, const long* spans, long count, long lanes, Work work) {
@@ -100,10 +136,7 @@ FOLD_PAIR(i64, std::int64_t, std::int64_t)
 
 extern "C" __global__ void copy_spans(char* out, const char* x, const long* spans, long count, long lanes) {
     each_span(out, x, spans, count, lanes, [lanes](char* to, const char* from, long nbytes, long lane) {
-        each_word(to, from, nbytes, lane, lanes, [to, from](auto word, long at) {
-            word.read(from + at);
-            word.write(to + at);
-        });
+        each_word(to, from, nbytes, lane, lanes, CopyWord{to, from});
     });
 }
 
@@ -118,13 +151,8 @@ CAST_SPANS(f16, fp16)
 CAST_SPANS(bf16, bf16)
 
 extern "C" __global__ void spread(char* const* ranks, int size, int source, long offset, long nbytes) {
-    const char* from = global(ranks[source]) + offset;
-    each_word_of<Word<std::uint32_t, 4>>(from, nbytes, thread_number(), thread_count(), [=](auto word, long at) {
-        word.read(from + at);
-#pragma unroll 1
-        for (int rank = 0; rank < size; ++rank)
-            if (rank != source) word.write(global(ranks[rank]) + offset + at);
-    });
+    const SpreadWord work{ranks, size, source, offset};
+    each_word_of<Word<std::uint32_t, 4>>(ranks[source] + offset, nbytes, thread_number(), thread_count(), work);
 }
 
 extern "C" __global__ void swap_rows(char* const* ranks, int size, int rank, long offset, long row_bytes, long lanes) {
@@ -134,12 +162,6 @@ extern "C" __global__ void swap_rows(char* const* ranks, int size, int rank, lon
         const long start = offset + (rank < peer ? 0 : half);
         char* own = global(ranks[rank]) + start + peer * row_bytes;
         char* other = global(ranks[peer]) + start + rank * row_bytes;
-        each_word(own, other, rank < peer ? half : row_bytes - half, item % lanes, lanes, [own, other](auto word, long at) {
-            auto second = word;
-            word.read(own + at);
-            second.read(other + at);
-            word.write(other + at);
-            second.write(own + at);
-        });
+        each_word(own, other, rank < peer ? half : row_bytes - half, item % lanes, lanes, SwapWord{own, other});
     }
 }

@@ -21,7 +21,10 @@ def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
     """Add the all-to-all. bundled: take logarithmic rounds, which needs nodes of equal size."""
     size = place.layout.size
     if place.layout.largest == 1 and not bundled:
-        _swap_in_place(builder, place.rank, call.array.cut(size, 1))
+        if call.array.nbytes <= builder.pacing.block_bytes:
+            _send_from_copy(builder, Rail(range(size), place.rank), call.array)
+        else:
+            _swap_in_place(builder, place.rank, call.array.cut(size, 1))
         return
     row_bytes = call.array.nbytes // size
     block_bytes = builder.pacing.block_bytes or BLOCK_BYTES
@@ -29,6 +32,18 @@ def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
     for start in range(0, row_bytes, width):
         rows = ChunkPieces(call.array, 1, size, range(size), start, min(width, row_bytes - start))
         _by_node(builder, place, rows, bundled)
+
+
+def _send_from_copy(builder: Builder, rail: Rail, array: Span) -> None:
+    """Send the rows from a copy of the array, and receive them in place. A GPU then copies once, and its host waits once."""
+    copy = builder.scratch("outgoing", array.nbytes)
+    builder.copy(copy, array)
+    outgoing, incoming = copy.cut(rail.size, 1), array.cut(rail.size, 1)
+    for distance in range(1, rail.size):
+        source, to = rail.peer(-distance), rail.peer(distance)
+        for received, sent in zip(builder.copies(incoming[source]), builder.copies(outgoing[to]), strict=True):
+            builder.receive(source, received)
+            builder.send(to, sent)
 
 
 def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:

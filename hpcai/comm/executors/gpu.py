@@ -15,7 +15,7 @@ import numpy as np
 from hpcai.comm.algorithms.schedule import Await, Copy, Fold, OnNode, Pacing, Receive, Schedule, Send, Span
 from hpcai.comm.executors import gpu_plan
 from hpcai.comm.executors.gpu_plan import Action, AwaitGpu, Copies, Record, Upload
-from hpcai.comm.executors.python import LANE, MAX_ROUTINES
+from hpcai.comm.executors.python import LANE, LONG_ROUTINES, MAX_ROUTINES, MAX_STEPS
 from hpcai.comm.gpu import memory, pinned, streams
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.node import NodeGpus
@@ -62,7 +62,8 @@ class GpuExecutor:
         """Return the program of this key. At its first use, build its schedule, and see that the scratch memory suffices."""
         if key in self._programs:
             return self._programs[key]
-        if len(self._programs) >= MAX_ROUTINES:
+        lengths = [len(kept.actions) for kept in self._programs.values()]
+        if len(lengths) >= MAX_ROUTINES or sum(lengths) > max(MAX_STEPS, LONG_ROUTINES * max(lengths, default=0)):
             streams.keep_until(self._last_event, list(self._programs.values()))
             self._programs.clear()
         schedule = build()

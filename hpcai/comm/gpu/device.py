@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from hpcai.comm import checks
+from hpcai.comm import checks, votes
 from hpcai.comm.algorithms import node_messages, schedule, table
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Schedule
 from hpcai.comm.executors.gpu import GpuExecutor
@@ -22,11 +22,14 @@ from hpcai.comm.gpu import memory, mpi_aware, nccl, peers, pinned, streams
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
 from hpcai.comm.guard import CallGuard
-from hpcai.comm.protocols import SplittableComm, Transport
+from hpcai.comm.protocols import SplittableComm
 from hpcai.comm.runner import Runner, call_of
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import address
+
+TURNED_OFF, NOT_SHARED = "$HPCAI_REACH says so", "the hosts share no memory"
+"""Reasons for no peer access that need no warning."""
 
 
 class DeviceComm(SplittableComm, Protocol):
@@ -65,6 +68,8 @@ class Device:
         self.comm, self.xp = comm, xp
         self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport)
         self.peers, self.why = self._attach()
+        refusal = None if self.why in (TURNED_OFF, NOT_SHARED) else self.why
+        self._warn_no_peer_access(votes.first(comm.transport, refusal) or "")
         self._node = None if self.peers is None else NodeGpus(self.peers, comm._meet)
         self._last = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
         self._executor = GpuExecutor(comm.transport, xp, self._node, self.mpi_takes_gpus, self._last.event)
@@ -74,20 +79,19 @@ class Device:
     def _attach(self) -> tuple[peers.Peers | None, str]:
         comm = self.comm
         if os.environ.get("HPCAI_REACH") == "0":
-            return None, "$HPCAI_REACH says so"
+            return None, TURNED_OFF
         node = comm.transport if comm.shares_memory else comm.runner.node_transport
         if node is None or not (comm.shares_memory or comm.runner.memory is not None):
-            return None, "the hosts share no memory"
+            return None, NOT_SHARED
         node_peers, why = peers.attach(node, self.xp)
         if node_peers is not None and not comm.shares_memory and node_peers.segments() is None:  # schedules need them
             node_peers, why = None, node_peers.refusal
-        self._warn_no_peer_access(node, why)
         return node_peers, why
 
-    def _warn_no_peer_access(self, node: Transport, why: str) -> None:
-        if why and node.rank == 0:
+    def _warn_no_peer_access(self, why: str) -> None:
+        if why and self.comm.rank == 0:
             way = "MPI" if self.mpi_takes_gpus else "the hosts"
-            _print_once(f"GPUs of this node do not reach each other's memory ({why}): arrays go through {way}, more slowly")
+            _print_once(f"GPUs of a node do not reach each other's memory ({why}): arrays go through {way}, more slowly")
 
     def begin(self, x: Array) -> None:
         """Begin a collective on `x`, before the ranks compare their calls."""
@@ -125,7 +129,7 @@ class Device:
         elif node_peers.segments() is not None:
             self._node.through_segments(address(flat), flat.size, flat.itemsize, call)
         else:
-            self._warn_no_peer_access(node_peers.transport, node_peers.refusal)
+            self._warn_no_peer_access(node_peers.refusal)
             return False
         return True
 

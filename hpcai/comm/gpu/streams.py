@@ -25,6 +25,9 @@ POLLS, NAP_S = 200, 5e-5
 WATCH_INTERVAL_S = 1.0
 """The interval at which a thread checks the work that no host waits for."""
 
+HIGH_PRIORITY = -1
+"""Of a background thread's stream: other ranks wait for its short kernels, which should not queue behind long products."""
+
 NOT_READY = 600
 """cudaErrorNotReady, the status of an event or a stream whose work is still pending."""
 
@@ -130,7 +133,7 @@ class SideStream:
             return
         start.device.use()
         if self._stream is None:
-            self._stream = sys.modules["cupy"].cuda.Stream(non_blocking=True)
+            self._stream = sys.modules["cupy"].cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
         self._stream.wait_event(start.event)
         self._used.append(used)
         with self._stream:

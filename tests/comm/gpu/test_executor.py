@@ -229,6 +229,12 @@ def test_the_work_of_the_host_grows_only_with_the_messages(kind, algorithm):
             assert actions[gpu_plan.AwaitGpu] <= 2
 
 
+def test_an_alltoall_along_a_rail_takes_one_copy_and_one_wait():
+    schedule = table.build(NodeLayout.of_sizes([1] * 100), 5, Call("alltoall", 1_600_000), "ring", gpu.DEVICE_PACING, opens=False)
+    actions = Counter(type(action).__name__ for action in gpu_plan.plan(schedule.steps, is_staged=False))
+    assert actions == {"Copy": 1, "Record": 1, "AwaitGpu": 1, "Send": 99, "Receive": 99, "Await": 198}
+
+
 def test_the_messages_of_a_long_array_are_longer_than_on_cpus():
     schedule = table.build(
         NodeLayout.of_sizes([4] * 3), 0, Call("allreduce", 24 << 20, 4), "hierarchical", gpu.DEVICE_PACING, False
