@@ -6,6 +6,7 @@ import numpy as np
 
 from hpcai.core.xp import Array, namespace
 from hpcai.optim.optimizers import Optimizer, State
+from hpcai.optim.scale import Scale, as_operand, unless_skipped
 
 MOVEMENT = "movement"
 """The name of the scores in the optimizer's state."""
@@ -18,10 +19,11 @@ def with_movement(inner: Optimizer) -> Optimizer:
     Source: Sanh, Wolf & Rush, arXiv:2005.07683.
     """
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
+    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
         moved = namespace(params).multiply(params, grads)
-        moved *= scale
-        state[MOVEMENT] -= moved
+        moved *= as_operand(scale, moved.dtype)
+        with unless_skipped(scale, state[MOVEMENT]):
+            state[MOVEMENT] -= moved
         inner.update(params, grads, {name: array for name, array in state.items() if name != MOVEMENT}, step, lr, scale)
 
     return Optimizer(inner.name, lambda params: inner.init(params) | {MOVEMENT: np.zeros_like(params)}, update)

@@ -4,13 +4,14 @@ State is a dict of flat arrays with the layout of the parameters, so a shard of 
 The caller counts steps, from 0 or from 1 (see Moments).
 
 To add a fused optimizer, write its reference (ops/reference/layers.py), its pass (ops/fused.py), and here its function and its
-row in OPTIMIZERS; export the function in __init__.py. A CUDA kernel (ops/gpu/layer_launches.py) is optional: without a kernel, a
-GPU runs the reference. Add the name to ELEMENTWISE if parameter servers may split its arrays.
+row in OPTIMIZERS; export the function in __init__.py. A CUDA kernel (ops/gpu/update_launches.py) must accept a `DeviceScale`.
+Add the name to ELEMENTWISE if parameter servers may split its arrays.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf, isfinite, sqrt
 from typing import Any, NamedTuple
 
@@ -22,6 +23,7 @@ from hpcai.core.choices import OFF, Choice, because, other_than
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import call_converting, require_below_one, require_not_negative, require_positive, takes
 from hpcai.optim import orthogonal
+from hpcai.optim.scale import DeviceScale, Scale
 
 State = dict[str, Array]
 
@@ -47,16 +49,16 @@ class Optimizer(NamedTuple):
 
     name: str
     init: Callable[[Array], State]
-    update: Callable[[Array, Array, State, int, float, float], None]
+    update: Callable[[Array, Array, State, int, float, Any], None]
 
 
 def sgd(weight_decay: float = 0.0) -> Optimizer:
     """p -= lr (g + weight_decay p). Cost: 12 bytes an element in f32."""
     require_not_negative(sgd, weight_decay=weight_decay)
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
+    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
         _arrays("sgd", state, (), step, lr, scale)
-        call_converting(ops.sgd_into, params, grads, lr, scale, weight_decay)
+        _caller(ops.sgd_into, scale)(params, grads, lr, scale, weight_decay)
 
     return Optimizer("sgd", lambda params: {}, update)
 
@@ -66,9 +68,9 @@ def momentum(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
     require_below_one(momentum, mu=mu)
     require_not_negative(momentum, weight_decay=weight_decay)
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
+    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
         (m,) = _arrays("momentum", state, ("momentum",), step, lr, scale)
-        call_converting(ops.momentum_into, params, grads, m, lr, mu, scale, weight_decay)
+        _caller(ops.momentum_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
 
     return Optimizer("momentum", lambda params: {"momentum": np.zeros_like(params)}, update)
 
@@ -78,9 +80,9 @@ def nesterov(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
     require_below_one(nesterov, mu=mu)
     require_not_negative(nesterov, weight_decay=weight_decay)
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
+    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
         (m,) = _arrays("nesterov", state, ("momentum",), step, lr, scale)
-        call_converting(ops.nesterov_into, params, grads, m, lr, mu, scale, weight_decay)
+        _caller(ops.nesterov_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
 
     return Optimizer("nesterov", lambda params: {"momentum": np.zeros_like(params)}, update)
 
@@ -92,11 +94,11 @@ def adam(
     name = "adamw" if decoupled else "adam"
     _check_adam_values(adam, beta1, beta2, eps, weight_decay)
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
+    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
         m, v = _arrays(name, state, ("mean", "square"), step, lr, scale)
         count = _update_count(state, step)
         fix1, fix2 = 1 - beta1**count, 1 - beta2**count
-        call_converting(ops.adam_into, params, grads, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, weight_decay, decoupled)
+        _caller(ops.adam_into, scale)(params, grads, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, weight_decay, decoupled)
 
     return Optimizer(name, _moments, update)
 
@@ -133,11 +135,11 @@ def lamb(layout: Layout, beta1: float = 0.9, beta2: float = 0.999, eps: float = 
             p_squares, u_squares = ops.lamb_direction_into.trusted(
                 u, p, g, m, v, beta1, beta2, eps, fix1, fix2, scale, weight_decay
             )
-            ops.lamb_step_into.trusted(p, u, lr * _trust(p_squares, u_squares))
+            ops.lamb_step_into.trusted(p, u, _lamb_rate(lr, p_squares, u_squares, scale))
 
-    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: float) -> None:
+    def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
         m, v, u = _arrays("lamb", state, ("mean", "square", "direction"), step, lr, scale)
-        call_converting(lamb_into, params, grads, m, v, u, layout.size, _update_count(state, step), lr, scale)
+        _caller(lamb_into, scale)(params, grads, m, v, u, layout.size, _update_count(state, step), lr, scale)
 
     return Optimizer("lamb", lambda params: _moments(params, "mean", "square", "direction"), update)
 
@@ -179,14 +181,20 @@ def muon(layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_d
     return Optimizer("muon", _moments, update)
 
 
-def _trust(p_squares: Any, u_squares: Any) -> Any:
-    """Return |p| / |u| from the sums of squares, or 1 if either is zero. On a GPU all three are arrays, so the host does not
-    wait.
-    """
+def _caller(operation: Any, scale: Scale) -> Callable[..., Any]:
+    """Return the function that calls an operation. A DeviceScale comes from the training loop, whose arrays need no check."""
+    return operation.trusted if isinstance(scale, DeviceScale) else partial(call_converting, operation)
+
+
+def _lamb_rate(lr: float, p_squares: Any, u_squares: Any, scale: Scale) -> Scale:
+    """Return lr |p| / |u| from the sums of squares, or lr if either is zero. On a GPU the host does not wait for them."""
     xp = namespace(p_squares)
     if xp is np:
-        return sqrt(p_squares / u_squares) if p_squares > 0 and u_squares > 0 else 1.0
-    return xp.where((p_squares > 0) & (u_squares > 0), xp.sqrt(p_squares / u_squares), 1.0)
+        return lr * (sqrt(p_squares / u_squares) if p_squares > 0 and u_squares > 0 else 1.0)
+    rate = lr * xp.where((p_squares > 0) & (u_squares > 0), xp.sqrt(p_squares / u_squares), 1.0)
+    if isinstance(scale, DeviceScale):
+        rate += 0 * scale.value  # NaN if the step is skipped
+    return DeviceScale(rate)
 
 
 def _moments(params: Array, *names: str) -> State:
@@ -208,11 +216,11 @@ def _check_adam_values(maker: Callable[..., Optimizer], beta1: float, beta2: flo
     require_not_negative(maker, weight_decay=weight_decay)
 
 
-def _arrays(name: str, state: State, keys: tuple[str, ...], step: int, lr: float, scale: float) -> list[Array]:
+def _arrays(name: str, state: State, keys: tuple[str, ...], step: int, lr: float, scale: Scale) -> list[Array]:
     """Check step, lr, scale and the state's keys, and return the state's arrays, which the operation then checks."""
     if not isinstance(step, (int, np.integer)) or step < 0:
         raise ValueError(f"{name}: expected a step counted from 0, got step {step!r}")
-    if not (0 <= lr < inf and isfinite(scale)):
+    if not (0 <= lr < inf and (isinstance(scale, DeviceScale) or isfinite(scale))):
         raise ValueError(f"{name}: expected a learning rate of at least 0 and a scale, both finite, got {lr} and {scale}")
     if missing := [key for key in keys if key not in state]:
         raise ValueError(f"{name}: expected the state that its init returned, with {', '.join(keys)}; {missing[0]} is missing")

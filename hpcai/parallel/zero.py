@@ -23,6 +23,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model, per_layer
 from hpcai.optim.optimizers import Optimizer, State
+from hpcai.optim.scale import Scale
 
 
 class Piece(NamedTuple):
@@ -255,7 +256,7 @@ class Backup:
             self._pass_on(array, self.state[name])
 
     def update(
-        self, params: Array, optimizer: Optimizer, step: int, lr: float, factor: float, pieces: Sequence[Piece] | None = None
+        self, params: Array, optimizer: Optimizer, step: int, lr: float, factor: Scale, pieces: Sequence[Piece] | None = None
     ) -> None:
         """Make the left neighbour's update, of its state and its part of the flat parameters, which it will send anyway.
 

@@ -21,6 +21,7 @@ from hpcai.nn import models
 from hpcai.nn.layers import Params
 from hpcai.optim import clip
 from hpcai.optim.optimizers import Optimizer
+from hpcai.optim.scale import Scale
 from hpcai.parallel import zero
 from hpcai.parallel.zero import GatheredParameters, Piece, ShardedGradients, WholeGradients
 from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, Strategy, Totals, UpdateSlices
@@ -63,9 +64,7 @@ def sharded(stage: int, left_out: Sequence[slice] = (), owned: Callable[[Setup, 
         init=lambda setup: _init(setup, stage, left_out, owned or _owned),
         scale=lambda state, step: 1.0,
         filled=(_allreduce_bucket, _reduce_scatter_bucket, _skip_bucket, _skip_bucket)[stage],
-        finalize=lambda state, totals: totals._replace(
-            grad_norm=totals.factor * _norm(state, state.buffers.grads, state.counted)
-        ),
+        finalize=_finalize,
         update=update,
         publish=(_nothing, _gather_parameters, _gather_parameters, _forget_parameters)[stage],
         persistent=lambda state: _persistent(state, stage),
@@ -159,6 +158,12 @@ def _skip_bucket(state: Sharded, i: int) -> None:
     """Do nothing: ShardedGradients reduces its units while backward writes them."""
 
 
+def _finalize(state: Sharded, totals: Totals) -> Totals:
+    if totals.on_device is not None:  # the squares are summed with the loss
+        return totals
+    return totals._replace(grad_norm=totals.factor * _norm(state, state.buffers.grads, state.counted))
+
+
 def _norm(state: Sharded, values: Array, counted: list[slice]) -> float:
     """Return the global norm of an array that ranks may hold in parts. Collective, unless all ranks hold all of it."""
     mesh = state.setup.mesh
@@ -184,16 +189,27 @@ def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
 
     Raises: NonFiniteError, on all ranks, which names the parameter.
     """
-    if not math.isfinite(totals.grad_norm):
-        raise _non_finite_gradient(state, step)
-    buffers = state.buffers
-    factor = clip.factor(totals.grad_norm, state.setup.clip) * state.unscale * totals.factor
+    on_device = totals.on_device
+    if on_device is None and not math.isfinite(totals.grad_norm):
+        raise non_finite_gradient(state, step)
+    buffers, scale = state.buffers, update_scale(state, totals)
     for segment in state.updated:
         own = {name: array[segment.state] for name, array in buffers.optimizer.items()}
-        state.optimizer.update(buffers.params[segment.params], widen(buffers.grads[segment.grads]), own, step, lr, factor)
+        params, grads = buffers.params[segment.params], buffers.grads[segment.grads]
+        if on_device is not None and on_device.rounded is not None:
+            state.optimizer.update(params, grads, own, step, lr, on_device._replace(rounded=on_device.rounded[segment.flat]))
+        else:
+            state.optimizer.update(params, widen(grads), own, step, lr, scale)
 
 
-def _non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
+def update_scale(state: Sharded, totals: Totals) -> Scale:
+    """Return the factor of the gradient in the update: for clipping, the scale of the loss, and the weights of the targets."""
+    if totals.on_device is not None:
+        return totals.on_device
+    return clip.factor(totals.grad_norm, state.setup.clip) * state.unscale * totals.factor
+
+
+def non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
     """Return the error that names a parameter whose gradient is not finite, on whichever rank it is. Collective."""
 
     def broken() -> str | None:

@@ -20,6 +20,7 @@ from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
+from hpcai.optim.scale import DeviceScale
 from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.zero import Piece, ShardedGradients, WholeGradients
 
@@ -70,6 +71,7 @@ class Totals(NamedTuple):
     A rank with the totals knows that all other ranks have the summed gradients, even if one of them fails now (see
     elastic/recover.py). targets: their number in the global batch; comm_s: seconds of communication; factor: by which the update
     multiplies gradients. loss_sum includes the factor already, grad_norm after `finalize`. ranges: see calibrated.py.
+    on_device: the update's scale if the GPU decides the step (see train/queued.py); the host then knows neither loss nor norm.
     """
 
     loss_sum: float
@@ -79,6 +81,7 @@ class Totals(NamedTuple):
     votes: Array
     factor: float = 1.0
     ranges: Array | None = None
+    on_device: DeviceScale | None = None
 
 
 class UpdateSlices(NamedTuple):

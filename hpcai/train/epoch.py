@@ -44,9 +44,12 @@ def after_step(run: TrainingRun) -> None:
     """Do the work that is due after a step: evaluate an epoch, write a checkpoint, leave. A second call does nothing.
 
     Evaluations and checkpoints use the parameters on which all replicas agree.
-    Collective. Raises: Leave if a signal asked for it; RankMismatch if replicas that should be equal differ.
+    Collective. Raises: Leave if a signal asked for it; RankMismatch if replicas that should be equal differ;
+    NonFiniteError for a queued step.
     """
     due = run.is_due(run.progress.step) or signals.check(run.summed_votes, run.progress.step)
+    if run.queued is not None and (due or run.summed_votes[signals.COMPARE]):
+        run.queued.settle()
     if run.options.guard:
         guard.after_step(run, bool(due))
     with run.replica.together():

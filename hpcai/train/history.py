@@ -46,10 +46,14 @@ class Progress:
     def add(self, loss_sum: float, samples: int) -> None:
         """Count one step with the sum of its losses and the number of its targets."""
         self.step += 1
-        self.loss_sum += loss_sum
-        self.samples += samples
+        self.add_loss(loss_sum, samples)
         if self.privacy is not None:
             self.privacy["starts"][-1]["steps"] += 1
+
+    def add_loss(self, loss_sum: float, samples: int) -> None:
+        """Add the losses of a step that is counted already."""
+        self.loss_sum += loss_sum
+        self.samples += samples
 
     def record(self, metrics: Mapping[str, float | None]) -> dict[str, Any]:
         """Return the epoch's record. metrics: on other data than the training data."""

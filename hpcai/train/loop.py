@@ -15,7 +15,17 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.core.output import unfailing
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
-from hpcai.errors import HpcaiError, Leave, NonFiniteError, RankFailed, RankMismatch, RanksLost, SilentCorruption, StallError
+from hpcai.errors import (
+    DataError,
+    HpcaiError,
+    Leave,
+    NonFiniteError,
+    RankFailed,
+    RankMismatch,
+    RanksLost,
+    SilentCorruption,
+    StallError,
+)
 from hpcai.monitor import Sink
 from hpcai.train import early_stopping, guard, signals
 from hpcai.train.builders import class_weights, device, parts
@@ -297,6 +307,9 @@ def _step(run: TrainingRun) -> None:
     if options.private:
         budget.make_step(run)
         return
+    if run.queued is not None:
+        _queue_step(run)
+        return
     if replica.strategy.run(replica.state, RunTrainer(run, replica)):
         return
     before = perf_counter()
@@ -307,6 +320,24 @@ def _step(run: TrainingRun) -> None:
     with run.reporter.waiting.timing_step():
         report = train_step(replica, x, target, samples, step, run.schedule(step), guard.guarded(run))
     run.completed(report)
+
+
+def _queue_step(run: TrainingRun) -> None:
+    """Queue a step on the GPU, and report the step before."""
+    step, queued, batches = run.progress.step, run.queued, run.batches
+    assert queued is not None
+    assert batches is not None
+
+    def prefetch() -> None:
+        # Loaders and users' objects may call a communicator, which the other thread is using now.
+        if run.dataset.samples is None and not run.is_due(step + 1):
+            batches.prefetch(step + 1)
+
+    try:
+        run.summed_votes = queued.queue(batches.get(step), run.schedule(step), prefetch)
+    except (DataError, MemoryError):
+        queued.settle_alone()
+        raise
 
 
 @contextlib.contextmanager

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import votes
 from hpcai.comm.background import Background, Deferred
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena
@@ -209,6 +210,8 @@ def new_replica(
     if overlap and options.overlap == "auto":
         sent_bytes = [storage.itemsize * (bucket.stop - bucket.start) for bucket in buckets]
         overlap = bucket_sizes.overlap_pays(mesh.world, sent_bytes, on_gpu=xp is not np)
+    if xp is not np and mesh.world.size > 1 and options.overlap != "never":  # the thread takes no core from a GPU's backward
+        overlap = votes.all_true(mesh.world, mesh.world.transport.serves_threads())
     initial = models.initialise(model, options.seed, dtype)
     if own_name.is_own(options.model or ""):
         user_objects.synchronize_model(model, initial, mesh.dp)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +26,8 @@ from hpcai.train.builders import device
 from hpcai.train.checkpoints.saving import Saver
 from hpcai.train.history import Evaluation, Progress
 from hpcai.train.options.options import Options
+from hpcai.train.prefetch import DeviceBatches
+from hpcai.train.queued import QueuedSteps, can_queue
 from hpcai.train.replica import Replica
 from hpcai.train.reporting.reporter import Reporter
 
@@ -81,10 +84,18 @@ class TrainingRun:
     sample_buffer: Array = field(default_factory=lambda: np.empty(0))
     placed: Dataset = field(init=False)
     """The data set, on the replica's device if it fits."""
+    queued: QueuedSteps | None = field(init=False, default=None)
+    """Makes the steps on a GPU, unless the options need each step's result at once."""
+    batches: DeviceBatches | None = field(init=False, default=None)
+    """The batches of the queued steps."""
 
     def __post_init__(self) -> None:
-        self.placed = device.to_device(self.dataset, namespace(self.replica.params))
+        xp = namespace(self.replica.params)
+        self.placed = self.dataset if self.options.augment else device.to_device(self.dataset, xp)  # the host augments
         self.resized()
+        if can_queue(self.options, self.replica):
+            self.queued = QueuedSteps(self.options, self.replica, self.progress, self.reporter)
+            self.batches = DeviceBatches(xp, partial(take_batch, self.placed, self.options, self.replica), self.sample_buffer)
 
     @property
     def folder(self) -> Path:
@@ -199,6 +210,14 @@ def batch_of(
     global batch. rows: see `sample_buffer`. part: the data-parallel rank whose samples of arrays to return instead.
     """
     xp = namespace(replica.params)
+    x, target, total = take_batch(dataset, options, replica, step, rows, part)
+    return to_library(x, xp), to_library(target, xp), total
+
+
+def take_batch(
+    dataset: Dataset, options: Options, replica: Replica, step: int, rows: Array, part: int | None = None
+) -> tuple[Array, Array, int]:
+    """Return what `batch_of` does, but in the library of the data."""
     (rank, parts), grain, shares = replica.role.portion, replica.grain or 1, tuple(replica.shares)
     rank = rank if part is None else part
     epoch = step // sharding.steps_per_epoch(dataset.train_samples, options.batch)
@@ -219,7 +238,7 @@ def batch_of(
         x = augment.augmented(options.augment, x, seeds, dataset.shift, options.image_channels == "first")
     if dataset.sample_weights is not None:
         target = beside_weights(target, dataset.sample_weights[index])
-    return to_library(x, xp), to_library(target, xp), total
+    return x, target, total
 
 
 def sample_buffer(dataset: Dataset, samples: int, replica: Replica) -> Array:

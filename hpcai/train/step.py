@@ -6,6 +6,7 @@ import itertools
 import math
 from collections.abc import Callable
 from time import perf_counter
+from typing import Any
 
 import numpy as np
 
@@ -17,7 +18,7 @@ from hpcai.nn import losses, models
 from hpcai.ops.gpu import device
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
-from hpcai.strategies.strategy import StepReport, Totals, find_state
+from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state
 from hpcai.strategies.wrappers.robust import Robust, bounded_weight, finite_sum
 from hpcai.train import grains, signals, step_sums
 from hpcai.train.replica import Replica
@@ -61,7 +62,7 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
         loss_sum = finite_sum(replica.own_loss, replica.mesh.dp)
     loss_sum, factor = _by_weight(replica, loss_sum, extra_sums, targets)
     if not math.isfinite(loss_sum):
-        raise _non_finite_loss(replica, x, step, loss_sum)
+        raise non_finite_loss(replica, x, step, loss_sum)
     totals = replica.strategy.finalize(replica.state, Totals(loss_sum, targets, math.nan, comm_s, np.array(extra_sums), factor))
     if replica.grain and sums is None and math.isfinite(totals.grad_norm):
         raise NonFiniteError(f"the gradient of a few samples (see --fixed-micro-batch) was not finite in step {step + 1}")
@@ -116,20 +117,8 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
     waiting = list(range(len(buckets)))
     extra_sums = replica.extra_sums(step)
     waited_before = mesh.dp.waited_s
-
-    def reduce_filled(layer: int) -> None:
-        while len(waiting) > 1 and buckets[waiting[0]].start >= replica.starts[layer]:
-            replica.carrier.start(_reduce, replica, waiting.pop(0))
-
-    # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as they are full. Nothing is
-    # left to compute beside the last one, so this thread reduces it.
-    eager = reduce_filled if mesh.only_dp else lambda layer: None
-    first = sharding.shard_start(batch, *replica.role.portion, shares=replica.shares)
     try:
-        with np.errstate(all="ignore"):  # a later check reports overflow
-            micros = cut_micro_batches(x, target, first, replica.micro_batches)
-            loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, step, eager)
-            replica.own_loss = float(loss)
+        replica.own_loss = float(forward_and_backward(replica, Batch(step, x, target, batch), scale, waiting))
         before = perf_counter()
         weights = _own_weights(replica, target)
         replica.carrier.wait()
@@ -142,6 +131,26 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
         before -= mesh.dp.waited_s - waited_before
     sums = _reduce_rest(replica, waiting, extra_sums, weights)
     return sums, perf_counter() - before
+
+
+def forward_and_backward(replica: Replica, batch: Batch, scale: float, waiting: list[int]) -> Any:
+    """Compute this rank's gradients, and return its sum of losses: a number, or a 0-d array on a GPU. Collective.
+
+    waiting: the numbers of the buckets to reduce. Those that the carrier has been given are removed.
+    """
+
+    def reduce_filled(layer: int) -> None:
+        while len(waiting) > 1 and replica.buckets[waiting[0]].start >= replica.starts[layer]:
+            replica.carrier.start(reduce_bucket, replica, waiting.pop(0))
+
+    # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as they are full. Nothing is
+    # left to compute beside the last one, so the caller reduces it.
+    eager = reduce_filled if replica.mesh.only_dp else lambda layer: None
+    first = sharding.shard_start(batch.samples, *replica.role.portion, shares=replica.shares)
+    with np.errstate(all="ignore"):  # a later check reports overflow
+        micros = cut_micro_batches(batch.x, batch.target, first, replica.micro_batches)
+        loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, batch.step, eager)
+    return loss
 
 
 def _own_weights(replica: Replica, target: Array) -> list[float]:
@@ -159,7 +168,7 @@ def _reduce_rest(replica: Replica, waiting: list[int], extra_sums: list[float], 
     if prefix is not None:
         step_sums.pack(prefix.array, replica.own_loss, extra_sums[: signals.COUNT], weights)
     for i in waiting:
-        _reduce(replica, i)
+        reduce_bucket(replica, i)
     if prefix is not None and len(extra_sums) == signals.COUNT:  # the timings of --balance have no digits
         if not prefix.rides:
             group.allreduce(prefix.array)
@@ -170,7 +179,7 @@ def _reduce_rest(replica: Replica, waiting: list[int], extra_sums: list[float], 
     return total
 
 
-def _reduce(replica: Replica, i: int) -> None:
+def reduce_bucket(replica: Replica, i: int) -> None:
     """Tell the strategy that bucket `i` of the gradients is full. May be called on a thread of its own."""
     device.use_device_of(replica.params)
     replica.snapshot.wait_before_change()
@@ -183,7 +192,7 @@ def cut_micro_batches(x: Array, target: Array, first: int, count: int) -> list[M
     return [MicroBatch(x[a:b], target[a:b], first + a) for a, b in itertools.pairwise(bounds)]
 
 
-def _non_finite_loss(replica: Replica, x: Array, step: int, loss: float) -> NonFiniteError:
+def non_finite_loss(replica: Replica, x: Array, step: int, loss: float) -> NonFiniteError:
     """Return an error that names the first layer, on any rank, whose output is not finite. If ranks have only parts of the model,
     the error names no layer. Collective.
     """

@@ -32,8 +32,8 @@ WIDE = {
     },
     "codecs.cu": {f"encode_{form}": (4, 2) for form in FORMATS} | {f"add_{form}": (2, 2) for form in FORMATS},
     "integers.cu": {"block_tops": (4, 2), "encode_u8": (2, 2), "decode_u8": (0, 2)},
-    "optimizers.cu": {"adam": (4, 3), "sum_of_squares_f32": (1, 0)},
     "llama.cu": {"gate_f32": (2, 1), "gate_backward_f32": (3, 2), "rotate_f32": (4, 2), "soft_cap_bf16": (1, 2)},
+    "optimizers.cu": {"adam_f32": (4, 3), "adam_bf16": (3, 3), "sum_of_squares_f32": (1, 0)},
     "select.cu": {"find_largest": (2, 1), "count_chosen": (4, 0)},
     "rows.cu": {"layer_norm_f32": (2, 1), "bias_gelu_f32": (2, 2), "add_bf16": (2, 1), "gelu_f16": (1, 1)},
     "images.cu": {

@@ -14,7 +14,7 @@ import numpy as np
 from cupyx.scipy import special
 
 from hpcai.core.xp import Array
-from hpcai.ops.gpu import image_launches, language_launches, layer_launches  # noqa: F401  (they register their kernels)
+from hpcai.ops.gpu import image_launches, language_launches, layer_launches, update_launches  # noqa: F401  (they register their kernels)
 from hpcai.ops.gpu.launches import KERNELS
 from hpcai.ops.reference import codecs, gated, images, layers, rows
 

@@ -1,4 +1,4 @@
-"""Launches of the CUDA kernels of layers and optimizers; see launches.py. The kernels compute in f32: dispatch.py gives f64 to
+"""Launches of the CUDA kernels of layers; see launches.py. The kernels compute in f32: dispatch.py gives f64 to
 the references.
 """
 
@@ -17,8 +17,8 @@ from hpcai.ops.reference import rows
 F32_ONLY: set[str] = set()
 """The operations whose kernel computes in f32, and so takes no f64."""
 
-ROWS_OF_PART, SQUARES_OF_PART = 128, 16384
-"""Rows in one partial sum of columns, and elements in one partial sum of squares."""
+ROWS_OF_PART = 128
+"""Rows in one partial sum of columns."""
 
 
 def f32_kernel(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -29,59 +29,6 @@ def f32_kernel(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _floats(*values: float) -> tuple[np.float32, ...]:
     return tuple(map(np.float32, values))
-
-
-# optimizers.cu
-
-
-@f32_kernel
-def sgd_into(p: Array, g: Array, *rates: float) -> None:  # noqa: D103
-    launch(p, "optimizers.cu", "sgd", _pieces(p), p, g, p.size, *_floats(*rates))
-
-
-@f32_kernel
-def momentum_into(p: Array, g: Array, m: Array, *rates: float) -> None:  # noqa: D103
-    launch(p, "optimizers.cu", "momentum", _pieces(p), p, g, m, p.size, *_floats(*rates))
-
-
-@f32_kernel
-def nesterov_into(p: Array, g: Array, m: Array, *rates: float) -> None:  # noqa: D103
-    launch(p, "optimizers.cu", "nesterov", _pieces(p), p, g, m, p.size, *_floats(*rates))
-
-
-@f32_kernel
-def adam_into(  # noqa: D103
-    p: Array, g: Array, m: Array, v: Array, lr: float, beta1: float, beta2: float, *more: float
-) -> None:
-    eps, fix1, fix2, scale, decay, decoupled = more
-    rates = lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, *((0.0, decay) if decoupled else (decay, 0.0))
-    launch(p, "optimizers.cu", "adam", _pieces(p), p, g, m, v, p.size, *_floats(*rates))
-
-
-@f32_kernel
-def lamb_direction_into(  # noqa: D103
-    u: Array, p: Array, g: Array, m: Array, v: Array, beta1: float, beta2: float, *more: float
-) -> tuple[Array, Array]:
-    rates = _floats(beta1, beta2, 1 - beta1, 1 - beta2, *more)
-    launch(p, "optimizers.cu", "lamb_direction", _pieces(p), u, p, g, m, v, p.size, *rates)
-    return sum_of_squares(p), sum_of_squares(u)
-
-
-@f32_kernel
-def lamb_step_into(p: Array, u: Array, step: Any) -> None:
-    """Launch the operation's kernel. A step computed from norms is on the device already, and stays there."""
-    device_step = namespace(p).full((), step, np.float32) if isinstance(step, float) else step.astype(np.float32)
-    launch(p, "optimizers.cu", "lamb_step", _pieces(p), p, u, p.size, device_step)
-
-
-@kernel
-def sum_of_squares(x: Array) -> Array:
-    """Launch the operation's kernels. The sum stays on the device."""
-    parts = namespace(x).zeros(-(-x.size // SQUARES_OF_PART) + 1, np.float64)
-    name = f"sum_of_squares_f{8 * x.itemsize}"
-    launch(x, "optimizers.cu", name, THREADS * (parts.size - 1), parts[1:], x, x.size)
-    launch(x, "optimizers.cu", "total", 1, parts, parts[1:], parts.size - 1)
-    return parts[0]
 
 
 # rows.cu

@@ -24,10 +24,13 @@ FIRST_SCALE, GROW_AFTER = 2.0**15, 1000
 
 @dataclass
 class Mixed(Wrapped):
-    """The state of `mixed`. scale: of the loss; finite_steps: with finite gradients, since the scale changed."""
+    """The state of `mixed`. scale: of the loss; finite_steps: with finite gradients, since the scale changed; is_rounded:
+    whether the last update has written the 16-bit parameters too.
+    """
 
     scale: float = 1.0
     finite_steps: int = 0
+    is_rounded: bool = False
 
     def adapt_scale(self, finite: bool, step: int) -> bool:
         """Adapt f16's scale after a step; return whether the gradients can be used. bf16 has f32's range, so its scale stays 1.
@@ -69,13 +72,17 @@ def mixed(inner: Strategy) -> Strategy:
         return totals._replace(grad_norm=totals.grad_norm / state.scale)
 
     def update(state: Mixed, totals: Totals, step: int, lr: float) -> None:
+        state.is_rounded = totals.on_device is not None and totals.on_device.rounded is not None
+        if totals.on_device is not None:  # the GPU skips an overflow, and the scale adapts when the step is settled
+            inner.update(state.inner, totals, step, lr)
+            return
         get_state(state, Sharded).unscale = 1.0 / state.scale
         if state.adapt_scale(math.isfinite(totals.grad_norm), step):
             inner.update(state.inner, totals, step, lr)
 
     def published(state: Mixed, exchange: Any) -> None:
         buffers = state.buffers
-        for segment in buffers.segments:
+        for segment in [] if state.is_rounded else buffers.segments:
             flat = not isinstance(buffers.weights, GatheredParameters)
             ops.cast_into(buffers.stored[segment.flat if flat else segment.state], buffers.params[segment.params])
         exchange(state.inner)
@@ -83,6 +90,7 @@ def mixed(inner: Strategy) -> Strategy:
             ops.cast_into(buffers.computed, buffers.stored)
 
     def restored(state: Mixed) -> None:
+        state.is_rounded = False
         published(state, inner.restored)
 
     def persistent(state: Mixed) -> list[PersistentArray]:

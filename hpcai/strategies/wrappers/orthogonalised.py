@@ -15,9 +15,10 @@ from math import prod
 
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
-from hpcai.optim import clip, orthogonal
+from hpcai.optim import orthogonal
+from hpcai.optim.scale import as_operand, unless_skipped
 from hpcai.parallel.matrices import Elements, HiddenMatrix, Message, gather_messages, nearest_offers, offers, owners
-from hpcai.strategies.sharded import Sharded, widen
+from hpcai.strategies.sharded import Sharded, update_scale, widen
 from hpcai.strategies.strategy import Setup, State, Strategy, Totals, UpdateSlices, Wrapped, get_state, wrapping
 
 MAX_MESSAGE_ELEMENTS = 1 << 27
@@ -59,11 +60,13 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
 
     def update(state: Orthogonalised, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr)  # raises, before anything has changed, if the gradient is not finite
-        base, buffers = state.base, state.buffers
-        scale = clip.factor(totals.grad_norm, base.setup.clip) * base.unscale * totals.factor
+        buffers, scale = state.buffers, update_scale(state.base, totals)
+        factor = as_operand(scale, buffers.params.dtype)
         for segment in (segment for of_matrix in state.segments for segment in of_matrix.values()):
-            orthogonal.momentum_into(buffers.optimizer["mean"][segment.state], widen(buffers.grads[segment.grads]), mu, scale)
-        whole = _gather_momentum(state, matrices, mu, scale)
+            mean = buffers.optimizer["mean"][segment.state]
+            with unless_skipped(scale, mean):
+                orthogonal.momentum_into(mean, widen(buffers.grads[segment.grads]), mu, factor)
+        whole = _gather_momentum(state, matrices, mu, factor)
         directions = {i: orthogonal.orthogonalised(x.reshape(matrices[i].shape)).reshape(-1) for i, x in whole.items()}
         for i, matrix in enumerate(matrices):
             direction = (
@@ -73,8 +76,9 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
             )
             state.comm.broadcast(direction, state.owned_by[i])
             for elements, segment in state.segments[i].items():
-                own_direction = direction[elements.start : elements.stop]
-                orthogonal.step_into(buffers.params[segment.params], own_direction, matrix.shape, lr, weight_decay)
+                params, own_direction = buffers.params[segment.params], direction[elements.start : elements.stop]
+                with unless_skipped(scale, params):
+                    orthogonal.step_into(params, own_direction, matrix.shape, lr, weight_decay)
 
     return wrapping(inner, init)._replace(update=update)
 

@@ -11,6 +11,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
+import numpy as np
+
+from hpcai.core.xp import Array, namespace
 from hpcai.nn.models import Model
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import PersistentArray, State, Strategy, Totals, Wrapped, get_state, wrapping
@@ -87,7 +90,7 @@ def pruned(inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[
         zeros = [(weights, weights == 0) for weights in runs]
         inner.update(state.inner, totals, step, lr)
         for weights, zero in zeros:
-            weights[zero] = 0
+            _zero_where(weights, zero)
 
     def persistent(state: Pruned) -> list[PersistentArray]:
         def put(counter: Any) -> None:
@@ -110,4 +113,13 @@ def _stop_gradients(state: Pruned) -> None:
     if state.begun:
         buffers = state.buffers
         for run in (run for array in state.weights.parts for run in array.updated):
-            buffers.grads[run.grads][buffers.params[run.params] == 0] = 0
+            _zero_where(buffers.grads[run.grads], buffers.params[run.params] == 0)
+
+
+def _zero_where(x: Array, mask: Array) -> None:
+    """x[mask] = 0. On a GPU that expression would wait for the device, to count the mask."""
+    xp = namespace(x)
+    if xp is np:
+        x[mask] = 0
+    else:
+        xp.copyto(x.view(f"i{x.itemsize}"), 0, where=mask)

@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hpcai.core.xp import namespace
-from hpcai.optim import clip
 from hpcai.parallel.zero import Backup, Piece
-from hpcai.strategies.sharded import Sharded, named_arrays
+from hpcai.strategies.sharded import Sharded, named_arrays, update_scale
 from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, Totals, Wrapped, get_state, wrapping
 
 
@@ -33,8 +32,7 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
 
     def update(state: Redundant, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr)
-        factor = clip.factor(totals.grad_norm, state.base.setup.clip) * totals.factor
-        state.backup.update(state.buffers.params, state.base.optimizer, step, lr, factor)
+        state.backup.update(state.buffers.params, state.base.optimizer, step, lr, update_scale(state.base, totals))
 
     def persistent(state: Redundant) -> list[PersistentArray]:
         backup = state.backup

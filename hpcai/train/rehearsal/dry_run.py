@@ -294,6 +294,6 @@ def _gradient_exchange(options: Options, replica: Replica) -> str:
         return f"pushed to {counted(replica.role.servers, 'server')}, {replica.buffers.grads.nbytes / 2**20:,.1f} MiB{coded}"
     how = f"--compress {options.compress}" if options.compress != "none" else "reduce-scatter" if options.zero else "all-reduce"
     where = "through shared memory" if dp.shares_memory and options.allreduce_algorithm in ("auto", "node") else "by messages"
-    overlapped = ", during backward" if isinstance(replica.carrier, Background) else ""
+    overlapped = ", during backward" if isinstance(replica.carrier, Background) and replica.mesh.only_dp else ""
     size = f"{replica.buffers.grads.nbytes / 2**20:,.1f} MiB"
     return f"{how} {where}, {size} in {counted(len(replica.buckets), 'bucket')}{overlapped}{shards}"

@@ -28,9 +28,13 @@ class WaitTimer:
         """Measure the step that runs within this context."""
         waited, begin = self._waited_s(), perf_counter()
         yield
+        self.add_step(self._waited_s() - waited, perf_counter() - begin)
+
+    def add_step(self, waited_s: float, spent_s: float) -> None:
+        """Count a step that took `spent_s` seconds, of which this rank waited `waited_s`."""
         if self.steps:
-            self.waited_s += self._waited_s() - waited
-            self.spent_s += perf_counter() - begin
+            self.waited_s += waited_s
+            self.spent_s += spent_s
         self.steps += 1
 
     def _waited_s(self) -> float:

@@ -1,0 +1,79 @@
+"""Batches for the queued steps of a GPU (see queued.py), without a wait of the host.
+
+A batch must stay as it is until its step is settled, which happens within the next step. So steps use two slots in turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import Array, namespace
+from hpcai.strategies.strategy import Batch
+
+Take = Callable[[int, Array], tuple[Array, Array, int]]
+"""take(step, rows) returns this rank's samples and targets, in the data's library, and the size of the global batch."""
+
+
+class _Transfer:
+    """Pinned memory and device memory for one array of a batch."""
+
+    def __init__(self, xp: Any, stream: Any, nbytes: int):
+        self.nbytes = nbytes
+        self._xp, self._stream = xp, stream
+        self._pinned = xp.cuda.alloc_pinned_memory(nbytes)
+        with stream:  # memory from another stream's pool may still be in use there
+            self._device = xp.cuda.alloc(nbytes)
+
+    def upload(self, x: Array) -> Array:
+        """Start to copy a host array on the stream, and return its place on the device."""
+        np.frombuffer(self._pinned, x.dtype, x.size).reshape(x.shape)[...] = x
+        runtime = self._xp.cuda.runtime
+        runtime.memcpyAsync(self._device.ptr, self._pinned.ptr, x.nbytes, runtime.memcpyHostToDevice, self._stream.ptr)
+        uploaded: Array = self._xp.ndarray(x.shape, x.dtype, self._device)
+        return uploaded
+
+
+class DeviceBatches:
+    """Gives each step its batch on the device. Host arrays go through pinned memory, on a stream of their own."""
+
+    def __init__(self, xp: Any, take: Take, rows: Array):
+        """rows: a buffer for this rank's samples, in the data's library."""
+        self._xp, self._take = xp, take
+        self._rows = [rows, rows if namespace(rows) is np else xp.empty_like(rows)]
+        self._stream = xp.cuda.Stream(non_blocking=True)
+        self._uploaded = xp.cuda.Event(disable_timing=True)
+        self._transfers: dict[str, list[_Transfer]] = {}
+        self._next: Batch | None = None
+
+    def prefetch(self, step: int) -> None:
+        """Take the batch of a step, and start to copy it. Step `step - 2` must have been settled."""
+        slot = step % 2
+        x, target, samples = self._take(step, self._rows[slot])
+        self._next = Batch(step, self._on_device("x", slot, x), self._on_device("target", slot, target), samples)
+
+    def get(self, step: int) -> Batch:
+        """Return the batch of a step, for work on the current stream. Step `step - 2` must have been settled."""
+        if self._next is None or self._next.step != step:
+            self.prefetch(step)
+        batch, self._next = self._next, None
+        assert batch is not None
+        if self._transfers:
+            self._uploaded.record(self._stream)
+            self._xp.cuda.get_current_stream().wait_event(self._uploaded)
+        return batch
+
+    def _on_device(self, name: str, slot: int, x: Array) -> Array:
+        if namespace(x) is not np:
+            return x
+        if not x.size:
+            empty: Array = self._xp.empty(x.shape, x.dtype)
+            return empty
+        if name not in self._transfers:
+            self._transfers[name] = [_Transfer(self._xp, self._stream, x.nbytes) for _ in range(2)]
+        slots = self._transfers[name]
+        if slots[slot].nbytes < x.nbytes:
+            slots[slot] = _Transfer(self._xp, self._stream, x.nbytes)
+        return slots[slot].upload(x)

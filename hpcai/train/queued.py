@@ -1,0 +1,259 @@
+"""Steps that keep a GPU busy: the host queues a whole step, and learns its loss and norm during the next one.
+
+    computing thread      forward, backward  |  settle the step before  |  take the next batch
+    communicating thread       full buckets                             |  votes, last buckets, sums, decision, update, publish
+
+The GPU decides a step: it computes the update's scale from the sums, and skips the update if the loss or the norm is not finite
+(see `DeviceScale`). The host *settles* the step later: it reads the two numbers, and then reports the step or raises its error.
+That happens after the next backward pass is queued, so the GPU has work, and before the next update is queued, so the parameters
+are still those of a step that failed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.comm.gpu import streams
+from hpcai.core.xp import Array, namespace, to_library
+from hpcai.errors import NonFiniteError
+from hpcai.ops.gpu import update_launches
+from hpcai.optim.optimizers import ELEMENTWISE
+from hpcai.optim.scale import DeviceScale
+from hpcai.strategies import sharded
+from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state, get_state
+from hpcai.strategies.wrappers.calibrated import Calibrated
+from hpcai.strategies.wrappers.mixed import Mixed, skips_overflow
+from hpcai.train import signals
+from hpcai.train import step as steps
+from hpcai.train.history import Progress
+from hpcai.train.options import own_name
+from hpcai.train.options.options import Options
+from hpcai.train.replica import Replica
+from hpcai.train.reporting.reporter import Reporter
+
+LOSS, WEIGHT, SQUARES = range(3)
+"""Positions in the sums of a step."""
+
+SHORTEST_STEP_S = 1e-6
+"""About the resolution of CUDA's events."""
+
+
+def can_queue(options: Options, replica: Replica) -> bool:
+    """Return whether the run is on a GPU, and the host needs none of a step's numbers before the update."""
+    if namespace(replica.params) is np or options.strategy != "sync":
+        return False
+    host_decides = (
+        options.private,
+        options.elastic != "never",  # survivors finish a step from its totals
+        replica.balance is not None,  # it times each rank's own work
+        replica.grain > 0,  # it repeats a step whose gradients do not fit the integers
+        find_state(replica.state, Calibrated) is not None,  # the ranges are host arrays
+        own_name.is_own(options.optimizer),  # its scale is a number
+        replica.untrained.exists,
+    )
+    return not any(host_decides)
+
+
+class _Events(NamedTuple):
+    """The moments of a step on the GPU, in their order."""
+
+    began: Any
+    computed: Any
+    reduced: Any
+    squared: Any
+    summed: Any
+    updated: Any
+    ended: Any
+
+
+class _Pending(NamedTuple):
+    """A step that is queued and not settled."""
+
+    batch: Batch
+    targets: int
+    lr: float
+    votes: Array
+    events: _Events
+
+
+class QueuedSteps:
+    """Makes the steps of one replica on a GPU, counts them in `progress`, and reports them. Creating it is collective."""
+
+    def __init__(self, options: Options, replica: Replica, progress: Progress, reporter: Reporter):
+        self._replica, self._progress, self._reporter = replica, progress, reporter
+        self._xp = xp = namespace(replica.params)
+        self._base = get_state(replica.state, sharded.Sharded)
+        self._mixed = find_state(replica.state, Mixed)
+        self._pending: _Pending | None = None
+        self._events = [_Events(*(xp.cuda.Event() for _ in _Events._fields)) for _ in range(2)]
+
+        self._sums = replica.role.group.symmetric_empty(3, np.float64, xp)
+        self._sums.fill(0)
+        self._decision = xp.empty(3, np.float64)
+        self._pinned = xp.cuda.alloc_pinned_memory(self._decision.nbytes)
+        weights = replica.model.loss.weights
+        self._class_weights = None if weights is None else to_library(weights, xp)
+
+        # Casts to 16 bits need no pass of their own, unless something else changes the arrays in between.
+        is_plain = self._mixed is not None and options.zero < 2 and options.prune is None
+        self._norm_narrows = is_plain and replica.mesh.world.size == 1
+        update_rounds = is_plain and replica.optimizer_name in ELEMENTWISE
+        self._scale = DeviceScale(self._decision[2], replica.buffers.stored if update_rounds else None)
+
+    def queue(self, batch: Batch, lr: float, meanwhile: Callable[[], None]) -> Array:
+        """Queue a step and settle the one before. Return the sums of this step's votes. Collective.
+
+        Args:   batch: on the device; it must not change until the step is settled.
+                meanwhile: work for this thread while the other one communicates. It must not use a communicator.
+        Raises: NonFiniteError, on all ranks, for the step before.
+        """
+        carrier = self._replica.carrier
+        targets, _ = steps.targets_and_scale(self._replica, batch.target, batch.samples, batch.step)
+        step = _Pending(batch, targets, lr, signals.no_votes(), self._events[batch.step % 2])
+        step.events.began.record()
+        try:
+            loss_scale = self._loss_scale()
+            waiting = self._compute(batch)
+            self.settle()
+            if self._loss_scale() != loss_scale:  # rare: after an overflow of f16, or a long time without one
+                carrier.wait()
+                waiting = self._compute(batch)
+            step.events.computed.record()
+            carrier.start(self._finish, step, waiting)
+            meanwhile()
+            carrier.wait()
+        except BaseException as error:
+            carrier.abandon(error)
+            raise
+        self._pending = step
+        self._progress.step += 1
+        return step.votes
+
+    def settle(self) -> None:
+        """Wait for the pending step, if there is one, and report it. Collective only if it raises.
+
+        Raises: NonFiniteError, on all ranks, if its loss or gradient was not finite.
+        """
+        step, self._pending = self._pending, None
+        if step is None:
+            return
+        report = self._read(step)
+        try:
+            self._check(step.batch, report)
+        except NonFiniteError:
+            self._progress.step = step.batch.step
+            raise
+        self._report(step, report)
+
+    def settle_alone(self) -> None:
+        """Report the pending step if it succeeded, before this rank ends with another error. Not collective."""
+        step, self._pending = self._pending, None
+        if step is not None:
+            with contextlib.suppress(Exception):  # the other error says more
+                report = self._read(step)
+                if math.isfinite(report.loss_sum) and math.isfinite(report.grad_norm):
+                    self._report(step, report)
+
+    def _loss_scale(self) -> float:
+        return 1.0 if self._mixed is None else self._mixed.scale
+
+    def _compute(self, batch: Batch) -> list[int]:
+        """Queue forward and backward, and this rank's part of the sums. Return the buckets that are not yet being reduced."""
+        replica, mesh = self._replica, self._replica.mesh
+        _, scale = steps.targets_and_scale(replica, batch.target, batch.samples, batch.step)
+        waiting = [] if self._norm_narrows else list(range(len(replica.buckets)))
+        loss = steps.forward_and_backward(replica, batch, scale, waiting)
+        self._sums[LOSS] = loss if mesh.tp.rank == 0 else 0.0  # tensor-parallel ranks all have the sum
+        if replica.model.loss.is_weighted:
+            counts = mesh.tp.rank == 0 and mesh.pp.rank == 0  # all ranks of a model have the same targets
+            self._sums[WEIGHT] = self._weight_of(batch.target) if counts else 0.0
+        return waiting
+
+    def _weight_of(self, target: Array) -> Any:
+        """Return the total weight of these targets as `losses.weights_of` does, but on the device."""
+        if (weigh := self._replica.model.loss.weigh) is not None:
+            return weigh(target)
+        assert self._class_weights is not None
+        return self._class_weights[target].sum()
+
+    def _finish(self, step: _Pending, waiting: list[int]) -> None:
+        """Queue all of a step that follows backward. It runs on the communicating thread, since MPI needs a host that waits."""
+        replica, events = self._replica, step.events
+        step.votes[:] = replica.votes
+        replica.role.group.allreduce(step.votes)
+        for i in waiting:
+            steps.reduce_bucket(replica, i)
+        totals = Totals(math.nan, step.targets, math.nan, math.nan, step.votes, on_device=self._scale)
+        totals = replica.strategy.finalize(replica.state, totals)
+        events.reduced.record()
+
+        self._sum_squares()
+        events.squared.record()
+        replica.role.group.allreduce(self._sums)
+        events.summed.record()
+        self._decide(step.targets)
+
+        steps.update(replica, totals, step.batch.step, step.lr)
+        events.updated.record()
+        replica.strategy.publish(replica.state)
+        events.ended.record()
+
+    def _sum_squares(self) -> None:
+        """Queue this rank's part of the sum of the gradient's squares. Of equal replicas only the first one counts."""
+        base, buffers = self._base, self._base.buffers
+        if self._norm_narrows:
+            update_launches.narrow_and_sum_squares_into(self._sums[SQUARES], buffers.grads, buffers.gradients.flat)
+            return
+        counted = base.counted if base.shards or self._replica.mesh.dp.rank == 0 else []
+        update_launches.sum_squares_into(self._sums[SQUARES], [buffers.grads[run] for run in counted])
+
+    def _decide(self, targets: int) -> None:
+        """Queue the decision, and its copy to the host."""
+        update_launches.decide_into(
+            self._decision,
+            self._sums,
+            targets,
+            by_weight=self._replica.model.loss.is_weighted,
+            is_mean=self._replica.reduction != "sum",
+            loss_scale=self._loss_scale(),
+            limit=self._base.setup.clip,
+        )
+        runtime, stream = self._xp.cuda.runtime, self._xp.cuda.get_current_stream()
+        source, nbytes = self._decision.data.ptr, self._decision.nbytes
+        runtime.memcpyAsync(self._pinned.ptr, source, nbytes, runtime.memcpyDeviceToHost, stream.ptr)
+
+    def _read(self, step: _Pending) -> StepReport:
+        """Wait until the GPU has ended a step, and return its report."""
+        events = step.events
+        streams.synchronize(events.ended, self._replica.mesh.world.transport, f"step {step.batch.step + 1}")
+        loss_sum, grad_norm = np.frombuffer(self._pinned, np.float64, 2).tolist()
+        elapsed_ms = self._xp.cuda.get_elapsed_time
+        exchanges = (events.computed, events.reduced), (events.squared, events.summed), (events.updated, events.ended)
+        comm_s = sum(elapsed_ms(start, end) for start, end in exchanges) / 1e3
+        step_s = max(elapsed_ms(events.began, events.ended) / 1e3, SHORTEST_STEP_S)
+        return StepReport(loss_sum, step.targets, grad_norm, step_s, comm_s, step.votes)
+
+    def _check(self, batch: Batch, report: StepReport) -> None:
+        """Adapt the scale of the loss, and raise the error that `train_step` would have raised. Collective if it raises."""
+        replica = self._replica
+        loss_is_finite, norm_is_finite = math.isfinite(report.loss_sum), math.isfinite(report.grad_norm)
+        if not (loss_is_finite and norm_is_finite):
+            replica.carrier.wait()
+        if not loss_is_finite:
+            raise steps.non_finite_loss(replica, batch.x, batch.step, report.loss_sum)
+        if not norm_is_finite and not skips_overflow(replica.state):
+            # The next step may have overwritten the gradient, which names the parameter.
+            steps.decide_step(replica, batch.x, batch.target, batch.samples, batch.step)
+            raise sharded.non_finite_gradient(self._base, batch.step)
+        if self._mixed is not None:
+            self._mixed.adapt_scale(norm_is_finite, batch.step)
+
+    def _report(self, step: _Pending, report: StepReport) -> None:
+        self._progress.add_loss(report.loss_sum, report.targets)
+        self._reporter.waiting.add_step(report.comm_s, report.step_s)  # ranks wait for each other on their GPUs
+        self._reporter.step(step.batch.step + 1, step.lr, report)
