@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Iterator
 
 import numpy as np
 import pytest
 
 from tests import device as devices
-from tests.cuda import emulator
+from tests.cuda import emulator, pages
 
 needs_compiler = pytest.mark.skipif(emulator.COMPILER is None, reason="the emulator needs a C++ compiler")
 
 
 def shapes(warps: bool = False) -> Iterator[tuple[int, int, int, int, int]]:
-    """(elements, elements before the array in a line of 64 bytes, blocks, threads of a block, seed).
+    """(elements, elements before the array in a line of 16 bytes, blocks, threads of a block, seed).
 
     Grids are smaller and larger than what there is to do. warps: blocks are whole warps.
     """
@@ -31,9 +32,14 @@ made: list[tuple[np.ndarray, int, int]] = []
 
 
 def placed(x: np.ndarray, offset: int = 0) -> np.ndarray:
-    """A copy that begins `offset` elements behind a multiple of 64 bytes, between marked bytes."""
-    raw = np.full(x.nbytes + 192 + offset * x.itemsize, MARK, np.uint8)
-    begin = -raw.ctypes.data % 64 + 64 + offset * x.itemsize
+    """A copy that begins `offset` elements behind a multiple of 16 bytes, between marked bytes, in the last 16 before a guard page."""
+    skipped = offset * x.itemsize
+    used = pages.rounded_up(skipped + x.nbytes, 16)
+    size = pages.rounded_up(64 + used, mmap.PAGESIZE)
+    raw = np.frombuffer(mmap.mmap(-1, size + pages.GUARD_BYTES), np.uint8)[:size]
+    pages.protect(raw.ctypes.data + size, pages.GUARD_BYTES, pages.CLOSED)
+    raw[:] = MARK
+    begin = size - used + skipped
     made.append((raw, begin, begin + x.nbytes))
     out = raw[begin : begin + x.nbytes].view(x.dtype)
     out[:] = x
@@ -54,10 +60,19 @@ def on_device(xp, x, offset):
     return out
 
 
+def placements(xp, arguments):
+    """Yield copies on the device: that begin at a guard page, that are not aligned, and that end at a guard page."""
+    for side, offset, is_exact in (("begin", 0, False), ("end", 1, False), ("end", 0, True)):
+        copies = []
+        for x in arguments:
+            with devices.guarded(side, getattr(x, "itemsize", 1) if is_exact else 16):
+                copies.append(on_device(xp, x, offset))
+        yield copies
+
+
 def assert_same(xp, operation, arguments, written, exact=False, loose=1e-5):
     """Call an operation on both; `written` are the places of arguments that it writes."""
-    for offset in (0, 1):
-        device_arrays = [on_device(xp, x, offset) for x in arguments]
+    for device_arrays in placements(xp, arguments):
         here = [x.copy() if isinstance(x, np.ndarray) else x for x in arguments]
         actual, expected = operation(*device_arrays), operation(*here)
         results = [(device_arrays[at], here[at]) for at in written]

@@ -28,6 +28,7 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def standin(monkeypatch, tmp_path):
+    device.library("cupy")  # skips where there is none
     for name, value in environment(PYTHONPATH=device.STANDIN, HPCAI_CACHE=str(tmp_path)).items():
         monkeypatch.setenv(name, value)
     device.library("cupy")

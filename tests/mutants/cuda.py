@@ -139,6 +139,9 @@ def main() -> int:
         copy = copied(folder / "tree")
         if KEPT.exists():
             shutil.copytree(KEPT, copy / KEPT.relative_to(ROOT))  # kernels without faults
+        if (ROOT / "build/cupy").exists():
+            (copy / "build").mkdir(exist_ok=True)
+            (copy / "build/cupy").symlink_to(ROOT / "build/cupy")
         for i, fault in enumerate(chosen, options.first):
             if not options.sure and fault.file not in tried:
                 failure = _failed(copy, fault.file)
@@ -167,7 +170,7 @@ def _failed(copy: Path, file: str) -> str:
     if worker.exitcode == 0:
         return ""
     text = log.read_text(errors="replace")
-    if "CalledProcessError" in text:
+    if "CalledProcessError" in text or "compiler refuses" in text:
         return BROKEN
     match = re.search(r"^(?:FAILED|ERROR) (.*)", text, re.M)
     return match[1][:160] if match else f"exit code {worker.exitcode}"
@@ -184,7 +187,7 @@ def _try(copy: Path, tests: Sequence[str], log: Path) -> None:
         del sys.modules[name]
     sys.dont_write_bytecode = True
     sys.path.insert(0, str(copy))
-    os.environ.update(PYTHONPATH=str(copy), COLUMNS="300")
+    os.environ.update(PYTHONPATH=str(copy), COLUMNS="300", HPCAI_CUPY="required")
     import pytest
 
     code = pytest.main(["-x", "-q", "-p", "no:cacheprovider", "--timeout", "0", "--tb", "line", *tests])

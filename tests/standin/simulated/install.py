@@ -68,9 +68,16 @@ def _complete(cupy: ModuleType) -> None:
         cupy.RawModule = arguments.checking(cupy.RawModule)
     cupy.copies = SimpleNamespace(made=calls.copies)
     cupy.cuda.machine = machine
+    _make_room_for_devices(cupy)
 
-    # cupy's pool counts the devices at its first use, and tests add devices later.
+
+def _make_room_for_devices(cupy: ModuleType) -> None:
+    """cupy's pool, and each thread's table of streams, count the devices at their first use; but tests add devices later."""
+    from . import machine
+
     devices = machine.devices
     machine.devices = max(devices, MAX_ADDED_DEVICES)
     cupy.get_default_memory_pool().used_bytes()
+    cupy.cuda.get_current_stream()
+    cupy.cuda.Stream.null.use()
     machine.devices = devices
