@@ -170,6 +170,4 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
 
 def _product(x: Array, matrix: Array, scale: float = 1.0) -> Array:
     y = ops.matmul_into(buffer((len(x), matrix.shape[1]), x), x, matrix)
-    if scale != 1:
-        y *= scale
-    return y
+    return y if scale == 1 else ops.scale_into(y, y, scale)

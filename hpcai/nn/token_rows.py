@@ -9,8 +9,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.core.xp import Array
-from hpcai.nn.layers import Cache, Layer, Parameter, Params
+from hpcai import ops
+from hpcai.core.xp import Array, namespace, to_library
+from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer
 from hpcai.nn.split import Split
 
 ROWS = "lora_rows"
@@ -35,20 +36,17 @@ def with_trained_rows(layer: Layer, frozen: Params, tokens: Sequence[int], split
 def _embedding(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, split: Split) -> Layer:
     row_of = np.full(vocabulary, -1)
     row_of[tokens] = np.arange(len(tokens))
+    row_of = to_library(row_of, namespace(frozen.get("token")))
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         y = layer.forward(frozen, cache, x)
-        rows = row_of[x.reshape(-1)]
-        positions = np.flatnonzero(rows >= 0)
-        cache["trained"] = positions, rows[positions]
+        cache["trained"] = row_of[x.reshape(-1)]  # -1 is in no table, so it gives zeros and gets no gradient
         if split.place == 0:  # the next layer sums the outputs of the ranks
-            y[positions] += params[ROWS][rows[positions]]
+            ops.fold_into(y, ops.embed_into(buffer(y.shape, y), cache["trained"], params[ROWS]), "sum")
         return y
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
-        positions, rows = cache["trained"]
-        grads[ROWS][...] = 0
-        np.add.at(grads[ROWS], rows, dy[positions])
+        ops.embed_gradients_into(grads[ROWS], None, dy, cache["trained"])
 
     return layer._replace(forward=forward, gradients=gradients)
 
@@ -57,25 +55,31 @@ def _head(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, split: S
     share = split.share(vocabulary)
     own = np.flatnonzero((share.start <= tokens) & (tokens < share.stop))
     columns = tokens[own] - share.start
+    own, columns = (to_library(x, namespace(frozen.get("token"))) for x in (own, columns))
 
     def scored(cache: Cache) -> Array | slice:
-        """Return the positions that get logits: in packed windows only those with a target."""
+        """Return the positions that get logits: in packed windows on a CPU only those with a target."""
         return cache["packing"].counted if "packing" in cache else slice(None)
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         y = layer.forward(frozen, cache, x)
         cache["scored x"] = x[scored(cache)]
-        y[:, columns] += cache["scored x"] @ params[ROWS][own].T
+        y[:, columns] += _times(cache["scored x"], params[ROWS][own].T)
         return y
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         grads[ROWS][...] = 0
-        grads[ROWS][own] = dy[:, columns].T @ cache["scored x"]
+        grads[ROWS][own] = _times(dy[:, columns].T, cache["scored x"])
         split.sum_into(grads[ROWS])
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         dx = layer.backward(frozen, cache, dy)
-        dx[scored(cache)] += dy[:, columns] @ params[ROWS][own]
+        dx[scored(cache)] += _times(dy[:, columns], params[ROWS][own])
         return dx
 
     return layer._replace(forward=forward, backward=backward, gradients=gradients)
+
+
+def _times(a: Array, b: Array) -> Array:
+    """Return a b. On a GPU `@` would ignore --tf32."""
+    return a @ b if namespace(a) is np else ops.matmul_into(buffer((len(a), b.shape[1]), a), a, b)

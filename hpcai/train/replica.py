@@ -200,7 +200,7 @@ def new_replica(
     whole, ranges = quantising.quantising(whole, options.quantize)
     model, stages, cut = parts.build_stages(options, dataset, whole, mesh, dtype, cut, xp)
     if options.lora_rank:
-        base = base_model.load(options, dataset, model, whole, mesh, dtype, base)
+        base = base_model.load(options, dataset, model, whole, mesh, dtype, base, xp)
         model, whole = base_model.adapted(options, model, whole, base, split, mesh)
         stages = stages._replace(model=model)
     optimizer = parts.build_optimizer(options, model)

@@ -17,7 +17,7 @@ from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.text import name_list
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.loading.ranks import broadcast_to_nodes
 from hpcai.errors import CheckpointError, UsageError
@@ -68,16 +68,24 @@ def require(options: Options, whole: Model) -> None:
 
 
 def is_shared(options: Options) -> bool:
-    """Return whether the data-parallel ranks of a node hold one copy of the frozen parameters."""
+    """Return whether the data-parallel ranks of a node read the frozen parameters once, into one copy on the host."""
     return options.elastic == "never"
 
 
 def load(
-    options: Options, dataset: Dataset, model: Model, whole: Model, mesh: Mesh, dtype: np.dtype, earlier: BaseModel | None
+    options: Options,
+    dataset: Dataset,
+    model: Model,
+    whole: Model,
+    mesh: Mesh,
+    dtype: np.dtype,
+    earlier: BaseModel | None,
+    xp: Any = np,
 ) -> BaseModel:
     """Read the frozen parameters of `model`, this rank's part of `whole`. No parameter crosses the network. Collective.
 
     earlier: this rank's base model before a failure; then only ranks that join read.
+    xp: the library of the result. Each GPU gets a copy of its own, and the host's is freed.
     Raises: CheckpointError, on all ranks.
     """
     path = options.weights
@@ -102,7 +110,10 @@ def load(
     if node is not None and node.size > 1:
         flat = broadcast_to_nodes(node, flat, (layout.size,), dtype)
     elements = sum(prod(parameter.whole or parameter.shape) for parameter in models.parameters(whole).values())
-    return earlier or BaseModel(models.per_layer(model, flat), identity, adapters.places_of(source, path), elements)
+    if earlier is not None:
+        return earlier
+    flat = to_library(flat, xp)
+    return BaseModel(models.per_layer(model, flat), identity, adapters.places_of(source, path), elements)
 
 
 def _identity(options: Options, dataset: Dataset, source: CheckpointReader, running: dict[str, Any] | None) -> dict[str, Any]:

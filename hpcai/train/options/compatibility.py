@@ -80,7 +80,6 @@ _FOR_LORA: Requirements = {
     "weights": Allowed(bool, "MODEL", "LoRA adapts a trained model"),
     "model": because(_BUILTIN, "a checkpoint's adapters are merged into built-in models only"),
     "dtype": because(("f32", "f64"), "16 bits would round the adapters' small terms away when they are merged"),
-    "device": because("cpu", "frozen parameters stay in the host's memory"),
     "optimizer": because(other_than("muon"), "it would orthogonalise the factors, not their product"),
     "prune": because(OFF, "the adapters' terms fill the zeros"),
     "quantize": because(OFF, "give hpcai.shrink --quantize the finished run"),

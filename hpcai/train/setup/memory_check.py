@@ -81,7 +81,7 @@ def predict(options: Options, dataset: Dataset, comm: Communicator) -> MemoryNee
     by_use = _bytes_by_use(options, elements, largest * on_host, axes, states)
     if options.lora_rank:
         frozen = comm.on_root(lambda: parts.build_model(options, dataset).layout.size)
-        by_use["frozen parameters"] = _frozen_bytes(options, frozen, axes, base_model.is_shared(options))
+        by_use["frozen parameters"] = _frozen_bytes(options, frozen, axes, on_host and base_model.is_shared(options))
         elements += frozen
     return MemoryNeed(elements, states, by_use)
 
