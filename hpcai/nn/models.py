@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 
+from hpcai import ops
 from hpcai.core import arena
 from hpcai.core.packing import packing_of
 from hpcai.core.xp import Array, namespace
@@ -271,15 +272,21 @@ def forward(
     f64 or f32 are converted to the precision of the parameters. target: the batch's; packed windows need it.
     """
     x = _as_parameters(x, params)
-    packing = packing_of(target) if model.loss.is_packed and target is not None else None
+    packing = _packing(target) if model.loss.is_packed and target is not None else {}
     indices = range(*span.indices(len(model.layers)))
     fused = fusion.fused(model.layers, caches, indices, x)
     for i in indices:
         caches[i]["moment"] = moment
-        if packing is not None:
-            caches[i]["packing"] = packing
+        caches[i].update(packing)
         x = fused[i].forward(params[i], caches[i], x)
     return x
+
+
+def _packing(target: Array) -> Cache:
+    """Return what the layers' caches get to know about packed windows; see packed.py."""
+    if namespace(target) is np:
+        return {"packing": packing_of(target)}
+    return {"spans": ops.spans_into(layers.buffer((target.size, 2), target, np.int32), target)}
 
 
 def _as_parameters(x: Array, params: Sequence[Params]) -> Array:

@@ -1,16 +1,24 @@
 """A language model for packed windows (see core/packing.py), which computes each sequence as if it were alone.
 
-Positions begin anew in each sequence, attention stays within it, and only the rows that the loss counts get scores. A forward
-pass without targets, as in generation, takes each window as one sequence.
+Positions begin anew in each sequence, and attention stays within it. A forward pass without targets, as in generation, takes each
+window as one sequence.
+
+On a CPU the caches hold a "packing": layers run for each sequence, and only the rows that the loss counts get logits. On a GPU
+the host must not wait for the targets, so no shape may depend on them. There the caches hold "spans", which the kernels of the
+plain layers read; all rows get logits, and the loss skips those without a target.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
+import numpy as np
+
+from hpcai import ops
 from hpcai.core.xp import Array, namespace
 from hpcai.nn import grouped, sequence
-from hpcai.nn.layers import Cache, Layer, Params, buffer
+from hpcai.nn.layers import Cache, Layer, Params, buffer, has_16_bit_support, mark_16_bits, supports_16_bits, takes_16_bits
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
@@ -29,22 +37,31 @@ def packed(model: Model, split: Split = WHOLE) -> Model:
             return _with_own_positions(layer, split)
         return _of_counted_rows(layer) if layer.matrix == "token" else layer
 
-    return model._replace(layers=tuple(map(converted, model.layers)), loss=_of_counted_targets(model.loss))
+    layers = (supports_16_bits(converted(layer)) if has_16_bit_support(layer) else converted(layer) for layer in model.layers)
+    return model._replace(layers=tuple(layers), loss=_of_counted_targets(model.loss))
 
 
 def _of_counted_targets(loss: Loss) -> Loss:
-    """Return the loss whose mean is over the targets that are not negative. The scores have a row for each of them."""
+    """Return the loss whose mean is over the targets that are not negative."""
 
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
-        return loss.evaluate(dy, y, target[target >= 0].reshape(-1, 1), scale)
+        counted = target[target >= 0].reshape(-1, 1) if namespace(target) is np else target
+        return loss.evaluate(dy, y, counted, scale)
 
-    return loss._replace(evaluate=evaluate, weigh=lambda target: (target >= 0).sum(), is_packed=True)
+    def weigh(target: Array) -> Any:
+        if namespace(target) is np:
+            return (target >= 0).sum()
+        return ops.count_targets_into(buffer((1,), target, np.float64), target)[0]
+
+    if takes_16_bits(loss.evaluate):
+        mark_16_bits(evaluate)
+    return loss._replace(evaluate=evaluate, weigh=weigh, is_packed=True)
 
 
 def _within_sequences(layer: Layer) -> Layer:
     def joined(parts: list[Array]) -> Array:
         rows = buffer((sum(map(len, parts)), parts[0].shape[1]), parts[0])
-        return namespace(rows).concatenate(parts, out=rows)
+        return np.concatenate(parts, out=rows)
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         if "packing" not in cache or not len(x):
@@ -66,7 +83,7 @@ def _with_own_positions(layer: Layer, split: Split) -> Layer:
         if "packing" not in cache:
             return layer.forward(params, cache, x)
         position = params["position"]
-        y = layer.forward(params | {"position": namespace(position).zeros_like(position[: x.shape[1]])}, cache, x)
+        y = layer.forward(params | {"position": np.zeros_like(position[: x.shape[1]])}, cache, x)
         for rows in cache["packing"].sequences if split.place == 0 else ():
             y[rows] += position[: rows.stop - rows.start]
         return y

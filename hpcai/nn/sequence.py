@@ -59,14 +59,14 @@ def embedding(
         cache["x"] = x.reshape(-1)
         y = buffer((x.size, width), params["token"])
         added = params["position"][:context] if positions != 0 and split.place == 0 else None
-        return ops.embed_into(y, cache["x"], params["token"], vocabulary.start, added)
+        return ops.embed_into(y, cache["x"], params["token"], vocabulary.start, added, cache.get("spans"))
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         if positions:
             grads["position"][context:] = 0
         used = None if positions == 0 else grads["position"][:context]
-        ops.embed_gradients_into(grads["token"], used, dy, cache["x"], vocabulary.start)
+        ops.embed_gradients_into(grads["token"], used, dy, cache["x"], vocabulary.start, cache.get("spans"))
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:

@@ -38,6 +38,13 @@ def spans_into(spans: Array, target: Array) -> Array:
     return gated.spans_into(spans, target)
 
 
+@takes(count="f64 1", target="i64 *", writes="count")
+def count_targets_into(count: Array, target: Array) -> Array:
+    """count = the number of targets of packed windows that the loss counts. Returns count."""
+    count[0] = (target >= 0).sum()
+    return count
+
+
 @takes(y="S rows width", norms="T sequences heads context", x="S rows 3*width", spans="i32 rows 2", writes="y norms", where=_FIT)
 def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None) -> Array:
     """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its own position. Returns y."""

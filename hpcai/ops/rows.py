@@ -69,11 +69,15 @@ def row_max_into(top: Array, x: Array) -> Array:
 def exponentials_into(out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int = 0) -> None:
     """out = e**(x - top); sums = row sums of out; picked = x[label] - top if the label is one of these columns, else 0.
 
-    Column j stands for class first + j.
+    Column j stands for class first + j. A row with a negative label does not count. Its sum is infinite, so its gradient becomes
+    0, and cross_entropy_totals skips it.
     """
-    if not _by_kernel(x):
-        sequence.exponentials_into(out, sums, picked, x, top, labels, first)
-        return
+    exponentials = _exponentials_by_kernel if _by_kernel(x) else sequence.exponentials_into
+    exponentials(out, sums, picked, x, top, labels, first)
+    sums[labels < 0] = np.inf
+
+
+def _exponentials_by_kernel(out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int) -> None:
     native.kernels().row_exponentials(address(out), address(sums), address(x), address(top), *x.shape)
     column = labels - first
     in_range = (column >= 0) & (column < x.shape[1])
@@ -84,7 +88,8 @@ def exponentials_into(out: Array, sums: Array, picked: Array, x: Array, top: Arr
 @takes(sums="f64 rows", picked="f64 rows")
 def cross_entropy_totals(sums: Array, picked: Array) -> tuple[float, int]:
     """Return the sum of the rows' losses, and the number of rows whose label has the largest logit; see exponentials_into."""
-    return float((np.log(sums) - picked).sum()), int((picked == 0).sum())
+    total, correct = rows.cross_entropy_totals(sums, picked)
+    return float(total), int(correct)
 
 
 @takes(

@@ -13,6 +13,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.ops.jit import by_dtype, compiled, inlined, native_or_compiled
+from hpcai.ops.reference import rows as reference
 from hpcai.ops.reference.rows import EPSILON
 from hpcai.ops.signature import U64, takes
 
@@ -182,11 +183,19 @@ def _embed(y, tokens, table, first, positions, begin):
     tokens="i64 rows",
     table="S n width",
     positions="S context width",
+    spans="i32 rows 2",
     writes="y",
     where={"first >= 0": "a first token of at least 0", "context": "at least one position"},
 )
-def embed_into(y: Array, tokens: Array, table: Array, first: int = 0, positions: Array | None = None) -> Array:
-    """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo context]. Returns y."""
+def embed_into(
+    y: Array, tokens: Array, table: Array, first: int = 0, positions: Array | None = None, spans: Array | None = None
+) -> Array:
+    """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo context]. Returns y.
+
+    spans: see attention.py; positions begin anew in each sequence.
+    """
+    if spans is not None:
+        return reference.embed_into(y, tokens, table, first, positions, spans)
     _embed(y, tokens, table, first, np.empty((1, 0), y.dtype) if positions is None else positions, 0)
     return y
 
@@ -210,11 +219,17 @@ def _embed_backward(dtable, dpositions, dy, tokens, first):
     dpositions="T context width",
     dy="S rows width",
     tokens="i64 rows",
+    spans="i32 rows 2",
     writes="dtable dpositions",
     where={"first >= 0": "a first token of at least 0", "context": "at least one position"},
 )
-def embed_gradients_into(dtable: Array, dpositions: Array | None, dy: Array, tokens: Array, first: int = 0) -> None:
+def embed_gradients_into(
+    dtable: Array, dpositions: Array | None, dy: Array, tokens: Array, first: int = 0, spans: Array | None = None
+) -> None:
     """Write the gradients of table and positions (or None): for each of their rows, the sum of the rows of dy that used it."""
+    if spans is not None:
+        reference.embed_gradients_into(dtable, dpositions, dy, tokens, first, spans)
+        return
     _embed_backward(dtable, np.empty((1, 0), dy.dtype) if dpositions is None else dpositions, dy, tokens, first)
 
 

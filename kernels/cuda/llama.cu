@@ -1,4 +1,4 @@
-// The layers of Llama-type models besides attention, and the spans of packed sequences; hpcai/ops/gated.py and attention.py say what
+// The layers of Llama-type models besides attention, and the targets of packed windows; hpcai/ops/gated.py and attention.py say what
 // each does. NAME_TYPE works on arrays of f32, bf16 or f16; arithmetic and the arrays marked `float` are f32. Blocks are of whole warps.
 //
 //   gate_TYPE(y, x, long rows, long columns, float a, float b)                  columns: of y; the sigmoid's argument is a x + b x**3
@@ -11,6 +11,7 @@
 //   scale_TYPE(y, x, long n, float factor)
 //   soft_cap_TYPE(y, tanh, x, long n, float cap), soft_cap_backward_TYPE(dx, dy, tanh, long n)
 //   spans(int* spans, long* target, long windows, long context, long end)
+//   count_targets(double* count, long* target, long n)                          one block
 //
 // HEADS stands for long rows, int kv_heads, int members, int width.
 #include "hpcai/exponential.hpp"
@@ -292,4 +293,11 @@ KERNEL spans(int* spans, const long* target, long windows, long context, long en
         spans[2 * (begin + first + lane)] = int(before ? first + 32 - __clz(before) : start);
         spans[2 * (begin + first + lane) + 1] = int(onward ? first + lane + __ffs(onward) : stop);
     }
+}
+
+KERNEL count_targets(double* count, const long* target, long n) {
+    long counted = 0;
+    for (long i = threadIdx.x; i < n; i += blockDim.x) counted += target[i] >= 0;
+    counted = over_block<Add>(counted);
+    if (threadIdx.x == 0) *count = double(counted);
 }

@@ -189,6 +189,9 @@ HPCAI_TILE void row_max(float* top, const T* x, long rows, long columns) {
     });
 }
 
+// The sum of a row with a negative label: infinity, which makes its gradient 0.
+HPCAI_TILE double not_counted() { return double(bits_as<float>(0x7f800000u)); }
+
 template <class T>
 HPCAI_TILE void exponentials(T* out, double* sums, double* picked, const T* x, const float* top, const long* labels, long rows,
                              long columns, long first) {
@@ -208,7 +211,7 @@ HPCAI_TILE void exponentials(T* out, double* sums, double* picked, const T* x, c
         const double total = over_block<Add>(double(sum));
         const long label = labels[i] - first;
         if (threadIdx.x == 0) {
-            sums[i] = total;
+            sums[i] = labels[i] < 0 ? not_counted() : total;
             picked[i] = within(label, columns) ? double(to_f32(in.x[label])) - double(most) : 0.0;
         }
     });
@@ -317,6 +320,7 @@ extern "C" __global__ void sum_losses(double* total, long* correct, const double
 
 extern "C" __global__ void cross_entropy_totals(double* total, long* correct, const double* sums, const double* picked, long rows) {
     sum_rows(total, correct, rows, [&](long i, double& loss, long& hits) {
+        if (sums[i] == not_counted()) return;
         loss += std::log(sums[i]) - picked[i];
         hits += picked[i] == 0.0;
     });

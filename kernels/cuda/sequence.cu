@@ -1,12 +1,14 @@
 // Embeddings and dropout, for f32 with the bits of hpcai/ops/sequence.py. Blocks of embeddings are of whole warps. S is f32, bf16
 // or f16: the type of activations, their gradients and tables. Arithmetic and the tables' gradients are f32.
 //
-//   embed_S(y, const long* tokens, table, positions, rows, columns, long first, long entries, long context)   positions may be null
+//   embed_S(y, const long* tokens, table, positions, rows, columns, long first, long entries, long context, const int* spans)
 //   sort_tokens(long* order, long* sorted, const long* tokens, long count)      order: the positions of the sorted tokens
 //   starts(long* begin, const long* sorted, long count, long first, long entries)      where each entry's tokens begin among sorted ones
 //   embed_gradients_S(dtable, dy, const long* order, const long* begin, entries, columns)
-//   position_gradients_S(dpositions, dy, context, columns, long rows)
+//   position_gradients_S(dpositions, dy, context, columns, long rows, const int* spans)
 //   dropout_S(y, x, long n, unsigned long key, unsigned long first, unsigned long limit, float scale)
+//
+// positions and spans may be null. spans: (rows, 2), the positions at which each row's packed sequence starts and stops.
 #include "hpcai/counter.hpp"
 #include "rows.hpp"
 
@@ -14,11 +16,12 @@ namespace hpcai {
 
 template <class T>
 HPCAI_TILE void embed(T* y, const long* tokens, const T* table, const T* positions, long rows, long columns, long first,
-                      long entries, long context) {
+                      long entries, long context, const int* spans) {
     each_row(rows, [&](long i) {
         const long entry = tokens[i] - first;
         const bool known = entry >= 0 && entry < entries;
-        const Row<const T> from(table, entry, columns), place(positions, positions ? i % context : 0, columns);
+        const long start = spans && within(spans[2 * i], i % context + 1) ? spans[2 * i] : 0;
+        const Row<const T> from(table, entry, columns), place(positions, positions ? i % context - start : 0, columns);
         each_column(columns, [&](long at) {
             float own[kColumns] = {}, more[kColumns];
             if (known) from.get(own, at);
@@ -49,12 +52,15 @@ HPCAI_TILE void embed_gradients(float* dtable, const T* dy, const long* order, c
 }
 
 template <class T>
-HPCAI_TILE void position_gradients(float* dpositions, const T* dy, long context, long columns, long rows) {
+HPCAI_TILE void position_gradients(float* dpositions, const T* dy, long context, long columns, long rows, const int* spans) {
     each_row(context, [&](long place) {
         each_column(columns, [&](long at) {
             float sum[kColumns] = {}, own[kColumns];
-            for (long i = place; i < rows; i += context) {
-                Row<const T>(dy, i, columns).get(own, at);
+            for (long first = 0, length; first + place < rows; first += length) {  // from sequence to sequence
+                length = spans ? spans[2 * first + 1] - long(spans[2 * first]) : context;
+                if (length < 1) break;
+                if (place >= length) continue;
+                Row<const T>(dy, first + place, columns).get(own, at);
                 for (int k = 0; k < kColumns; ++k) sum[k] += own[k];
             }
             Row<float>(dpositions, place, columns).put(sum, at);
@@ -105,15 +111,16 @@ extern "C" __global__ void starts(long* begin, const long* sorted, long count, l
 #define KERNELS(S, T)                                                                                                            \
     extern "C" __global__ void embed_##S(                                                                                        \
         T* y, const long* tokens, const T* table, const T* positions, long rows, long columns, long first, long entries,         \
-        long context) {                                                                                                          \
-        embed(y, tokens, table, positions, rows, columns, first, entries, context);                                              \
+        long context, const int* spans) {                                                                                        \
+        embed(y, tokens, table, positions, rows, columns, first, entries, context, spans);                                       \
     }                                                                                                                            \
     extern "C" __global__ void embed_gradients_##S(                                                                              \
         float* dtable, const T* dy, const long* order, const long* begin, long entries, long columns) {                          \
         embed_gradients(dtable, dy, order, begin, entries, columns);                                                             \
     }                                                                                                                            \
-    extern "C" __global__ void position_gradients_##S(float* dpositions, const T* dy, long context, long columns, long rows) {   \
-        position_gradients(dpositions, dy, context, columns, rows);                                                              \
+    extern "C" __global__ void position_gradients_##S(                                                                           \
+        float* dpositions, const T* dy, long context, long columns, long rows, const int* spans) {                               \
+        position_gradients(dpositions, dy, context, columns, rows, spans);                                                       \
     }                                                                                                                            \
     extern "C" __global__ void dropout_##S(                                                                                      \
         T* y, const T* x, long n, unsigned long key, unsigned long first, unsigned long limit, float scale) {                    \

@@ -38,6 +38,32 @@ def test_spans_are_those_of_the_packing(xp, context, length):
     ]
     np.testing.assert_array_equal(spans_of(3, context, length), expected)
     assert_same(xp, ops.spans_into, [np.zeros((target.size, 2), np.int32), target], [0], exact=True)
+    assert_same(xp, ops.count_targets_into, [np.zeros(1), target], [0], exact=True)
+
+
+@pytest.mark.parametrize(("context", "length", "width"), [(1, 2, 1), (9, 3, 5), (40, 15, 132)])
+def test_embedded_positions_begin_anew_in_each_sequence(xp, context, length, width):
+    spans, tokens = spans_of(3, context, length), np.arange(3 * context) % 7
+    y, table, positions = normal(3 * context, width), normal(5, width, seed=1), normal(context, width, seed=2)
+    assert_same(xp, ops.embed_into, [y, tokens, table, 1, positions, spans], [0], exact=True)
+    assert_same(xp, ops.embed_gradients_into, [table, positions, y, tokens, 1, spans], [0, 1])
+
+
+@pytest.mark.parametrize("library", ["numpy", "cupy"])
+def test_rows_with_negative_labels_do_not_count(library):
+    def evaluated(xp, logits, labels):
+        dy, (sums, picked) = xp.empty_like(logits), xp.empty((2, len(logits)))
+        ops.exponentials_into(dy, sums, picked, logits, ops.row_max_into(xp.empty(len(logits), np.float32), logits), labels)
+        ops.cross_entropy_backward_into(dy, sums, labels, 0, 0.5)
+        return devices.off((dy, *ops.cross_entropy_totals(sums, picked)))
+
+    xp, logits, labels = devices.library(library), normal(6, 5), np.array([3, -1, 0, END, 4, 0])
+    labels[0] = logits[0].argmax()
+    dy, *totals = evaluated(xp, xp.asarray(logits), xp.asarray(labels))
+    expected_dy, *expected = evaluated(np, logits[labels >= 0], labels[labels >= 0])
+    np.testing.assert_allclose(totals, expected, rtol=1e-6)
+    np.testing.assert_allclose(dy[labels >= 0], expected_dy, atol=1e-6)
+    assert not dy[labels < 0].any()
 
 
 @pytest.mark.parametrize(

@@ -285,6 +285,7 @@ CASES = {
         set(),
     ),
     "spans_into": ({"spans": SPANS, "target": i(5, -2, 5, -1, 5, -2).reshape(2, 3)}, (), set()),
+    "count_targets_into": ({"count": wide(1), "target": i(5, -2, 0, -1)}, (), {("target", w) for w in (*FIRST, "one dim more")}),
     "rotate_into": ({"y": f(6, 2, 4, 4), "x": f(6, 2, 4, 4), "cos": f(3, 2), "sin": f(3, 2), "spans": SPANS}, (0.5, True), set()),
     "head_norm_into": ({"y": f(3, 2, 4, 5), **HEAD_NORM, "query": f(5), "key": f(5)}, (1.0, 1e-5), set()),
     "head_norm_backward_into": (

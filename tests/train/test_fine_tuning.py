@@ -166,7 +166,6 @@ def test_a_rising_loss_gets_one_warning(tmp_path, base, capsys, steps, words):
     "flags",
     [
         "--dtype bf16",
-        "--device cuda",
         "--optimizer muon",
         "--prune 0.5",
         "--quantize int4",

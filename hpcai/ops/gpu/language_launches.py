@@ -9,8 +9,8 @@ import numpy as np
 
 from hpcai.core.packing import END
 from hpcai.core.xp import DTYPES, Array, namespace
-from hpcai.ops.gpu.launches import NULL, _pieces, kernel, launch, launch_rows, typed
-from hpcai.ops.gpu.layer_launches import _floats, column_sums_into, f32_kernel
+from hpcai.ops.gpu.launches import THREADS, _pieces, kernel, launch, launch_rows, typed
+from hpcai.ops.gpu.layer_launches import _floats, column_sums_into, f32_kernel, or_null
 from hpcai.ops.reference import gated, rows
 
 WIDTHS = 32, 64, 128, 256
@@ -30,10 +30,6 @@ WARP = 32
 
 def _ints(*values: int) -> tuple[np.int32, ...]:
     return tuple(map(np.int32, values))
-
-
-def _or_null(x: Array | None) -> Any:
-    return NULL if x is None else x
 
 
 # attention.cu
@@ -96,7 +92,7 @@ class _Attention(NamedTuple):
         positions_of_block = block * ELEMENTS_OF_LANE // width
         blocks = sequences * heads * -(-context // positions_of_block)
         sizes = _ints(sequences, context, *self.layout, min(self.window or context, context))
-        shape = _or_null(self.spans), *sizes, *_floats(1 / sqrt(self.layout.width), self.cap), STORED[self.x.dtype]
+        shape = or_null(self.spans), *sizes, *_floats(1 / sqrt(self.layout.width), self.cap), STORED[self.x.dtype]
         launch(self.x, "attention.cu", f"{name}_{width}", block * blocks, *arrays, *shape, block=block)
 
 
@@ -148,6 +144,12 @@ def spans_into(spans: Array, target: Array) -> Array:  # noqa: D103
     return spans
 
 
+@kernel
+def count_targets_into(count: Array, target: Array) -> Array:  # noqa: D103
+    launch(count, "llama.cu", "count_targets", THREADS, count, target, target.size)
+    return count
+
+
 @f32_kernel
 def gate_into(y: Array, x: Array, gelu: bool) -> Array:  # noqa: D103
     factors = _floats(*gated.GELU if gelu else gated.SILU)
@@ -175,7 +177,7 @@ def _warp_a_head(x: Array) -> int:
 def rotate_into(y: Array, x: Array, cos: Array, sin: Array, spans: Array | None, scale: float, back: bool) -> Array:  # noqa: D103
     _, kv_heads, members, width = x.shape
     angles, half = cos.shape
-    arguments = y, x, cos, sin, _or_null(spans), *_heads(x), angles, np.int32(half), np.float32(scale), np.bool_(back)
+    arguments = y, x, cos, sin, or_null(spans), *_heads(x), angles, np.int32(half), np.float32(scale), np.bool_(back)
     launch_rows(y, "llama.cu", typed("rotate", y), len(x), kv_heads * members * (width - half), *arguments)
     return y
 

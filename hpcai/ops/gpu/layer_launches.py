@@ -27,6 +27,11 @@ def f32_kernel(function: Callable[..., Any]) -> Callable[..., Any]:
     return kernel(function)
 
 
+def or_null(x: Array | None) -> Any:
+    """Return a kernel's argument for an optional array."""
+    return NULL if x is None else x
+
+
 def _floats(*values: float) -> tuple[np.float32, ...]:
     return tuple(map(np.float32, values))
 
@@ -216,16 +221,17 @@ MAX_COUNTED_TOKENS = 1 << 16
 
 
 @f32_kernel
-def embed_into(y: Array, tokens: Array, table: Array, first: int, positions: Array | None) -> Array:  # noqa: D103
+def embed_into(y: Array, tokens: Array, table: Array, first: int, positions: Array | None, spans: Array | None) -> Array:  # noqa: D103
     position_table, context = (NULL, 1) if positions is None else (positions, len(positions))
-    launch_rows(
-        y, "sequence.cu", typed("embed", y), *y.shape, y, tokens, table, position_table, *y.shape, int(first), len(table), context
-    )
+    arguments = y, tokens, table, position_table, *y.shape, int(first), len(table), context, or_null(spans)
+    launch_rows(y, "sequence.cu", typed("embed", y), *y.shape, *arguments)
     return y
 
 
 @f32_kernel
-def embed_gradients_into(dtable: Array, dpositions: Array | None, dy: Array, tokens: Array, first: int) -> None:  # noqa: D103
+def embed_gradients_into(  # noqa: D103
+    dtable: Array, dpositions: Array | None, dy: Array, tokens: Array, first: int, spans: Array | None
+) -> None:
     order, ordered = _sorted(tokens)
     entries, columns = dtable.shape
     begin = namespace(dy).empty(entries + 1, np.int64)
@@ -233,7 +239,7 @@ def embed_gradients_into(dtable: Array, dpositions: Array | None, dy: Array, tok
     launch_rows(dy, "sequence.cu", typed("embed_gradients", dy), entries, columns, dtable, dy, order, begin, entries, columns)
     if dpositions is not None:
         shape = dpositions.shape
-        launch_rows(dy, "sequence.cu", typed("position_gradients", dy), *shape, dpositions, dy, *shape, len(dy))
+        launch_rows(dy, "sequence.cu", typed("position_gradients", dy), *shape, dpositions, dy, *shape, len(dy), or_null(spans))
 
 
 def _sorted(tokens: Array) -> tuple[Array, Array]:

@@ -55,14 +55,15 @@ def exponentials_into(out, sums, picked, x, top, labels, first=0):
     """out = e**(x - top); sums = row sums of out; picked = x[label] - top if the label is one of these columns, else 0."""
     xp = namespace(x)
     out[...] = xp.exp(x - top[:, None])
-    sums[...] = out.sum(1, dtype=np.float64)
+    sums[...] = xp.where(labels < 0, np.inf, out.sum(1, dtype=np.float64))
     hit = xp.arange(first, first + x.shape[1]) == labels[:, None]
     picked[...] = xp.where(hit, x.astype(np.float64) - top[:, None], 0).sum(1)
 
 
 def cross_entropy_totals(sums, picked):
     """Return the sum of the rows' losses, and the number of rows whose label has the largest logit."""
-    return (namespace(sums).log(sums) - picked).sum(), (picked == 0).sum()
+    xp, counts = namespace(sums), sums != np.inf
+    return xp.where(counts, xp.log(sums) - picked, 0).sum(), (counts & (picked == 0)).sum()
 
 
 def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON, offset=0.0):
@@ -160,21 +161,21 @@ def masked(scores, spans=None, window=0):
 # Embeddings, dropout and cross-entropy.
 
 
-def embed_into(y, tokens, table, first=0, positions=None):
+def embed_into(y, tokens, table, first=0, positions=None, spans=None):
     """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo context]."""
     xp, row = namespace(y), tokens - first
     inside = (row >= 0) & (row < len(table))
     y[...] = xp.where(inside[:, None], table[xp.where(inside, row, 0)], 0)
     if positions is not None:
-        y += positions[xp.arange(len(y)) % len(positions)]
+        y += positions[positions_of(y, len(positions), spans)]
     return y
 
 
-def embed_gradients_into(dtable, dpositions, dy, tokens, first=0):
+def embed_gradients_into(dtable, dpositions, dy, tokens, first=0, spans=None):
     """Write the gradients of table and positions: for each of their rows, the sum of the rows of dy that used it."""
     _sums_into(dtable, dy, tokens - first)
     if dpositions is not None:
-        _sums_into(dpositions, dy, namespace(dy).arange(len(dy)) % len(dpositions))
+        _sums_into(dpositions, dy, positions_of(dy, len(dpositions), spans))
 
 
 def _sums_into(out, dy, index):

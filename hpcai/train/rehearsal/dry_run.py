@@ -158,7 +158,7 @@ def _larger_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
 def persistent_bytes(replica: Replica) -> dict[str, int]:
     """Return the bytes that this rank keeps from step to step, by their use."""
     arrays = [(entry, entry.array.nbytes) for entry in replica.persistent() if entry.array is not None]
-    frozen = {x.ctypes.data: x.nbytes for layer in (replica.base.params if replica.base else ()) for x in layer.values()}
+    frozen = {device.address(x): x.nbytes for layer in (replica.base.params if replica.base else ()) for x in layer.values()}
     return memory_bytes(replica.buffers) | {
         "frozen parameters": sum(frozen.values()),
         "compression": sum(size for entry, size in arrays if entry.name.startswith(("memory", "residual", "owed", "reducer."))),
