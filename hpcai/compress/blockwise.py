@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
+from hpcai.compress import row_coder
 from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import random
@@ -48,4 +49,5 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return ops.add_blocks_into.trusted(acc, *parts(payload, acc), form, weight)
 
-    return Codec(form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK)
+    codec = Codec(form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK)
+    return codec if stochastic else row_coder.with_row_coder(codec, row_coder.of_format(form, size))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
+from hpcai.compress import row_coder
 from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
 from hpcai.core.xp import DTYPES, Array, namespace
 from hpcai.ops.signature import takes
@@ -49,4 +50,5 @@ def _cast(short_name: str) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return ops.widen_scaled_into.trusted(acc, values(payload, acc), weight, True)
 
-    return Codec(name, encode, decode, summable=True, keep=keep, add=add, put=put, cut=1)
+    codec = Codec(name, encode, decode, summable=True, keep=keep, add=add, put=put, cut=1)
+    return row_coder.with_row_coder(codec, row_coder.of_format(short_name, lambda n: n * dtype.itemsize))

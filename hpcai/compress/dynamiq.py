@@ -6,17 +6,21 @@ each sender chooses its own widths, so ranks exchange no statistics first, and r
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 
 from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
+from hpcai.compress.row_coder import RowCoder, with_row_coder
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import groups
 from hpcai.ops.blocks import BLOCK, block_count
+from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import INTEGER_TYPES, takes
 
 BITS, DEFAULT_BITS = range(3, 9), 5
 
-SPAN = 1 << 18
+SPAN = payload_launches.SPAN_BLOCKS * BLOCK
 """The elements that share their bits."""
 
 HEAD_BYTES = 4 + groups.GROUPS + 1
@@ -87,7 +91,13 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return _decode(acc, *parts(payload, acc), weight, True)
 
-    return Codec(name, encode, decode, keep=keep, add=add, put=put, cut=SPAN)
+    coder = RowCoder(
+        size,
+        encode=partial(payload_launches.encode_group_rows, bits, GAINS),
+        average=partial(payload_launches.average_rows, "groups", bits=bits),
+        decode=partial(payload_launches.decode_rows, "groups", bits=bits),
+    )
+    return with_row_coder(Codec(name, encode, decode, keep=keep, add=add, put=put, cut=SPAN), coder)
 
 
 def _widths(tops: Array, shares: Array, planes: int) -> Array:

@@ -16,7 +16,7 @@ import numpy as np
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import has_two_levels, layout_of
 from hpcai.comm.protocols import Collectives
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import is_array
 from hpcai.reduce import by_node
 from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, exact, reduce_with_residual, total_residual, zero_residual
@@ -64,6 +64,7 @@ class BucketReducer:
         self.name = " and ".join(dict.fromkeys(part.reducer.name + ", error feedback" * part.feedback for part in parts))
         self.steps = 0
         self.cost = CostRecord()
+        self._last_layout: NodeLayout | None = None  # of the last compressed reduction on a GPU
 
     def init(self, x: Array) -> None:
         """Allocate the residuals and states for buckets like x. Call it once, before the first step."""
@@ -74,6 +75,14 @@ class BucketReducer:
 
     def reduce(self, x: Array, comm: Collectives) -> None:
         """Replace x, flat f32, by its mean over the ranks of `comm`. Collective."""
+        layout = layout_of(comm)
+        with by_node.repeated(layout is self._last_layout):
+            self._reduce_parts(x, comm)
+        if namespace(x) is not np and self.steps >= self.warmup:
+            self._last_layout = layout
+        self.steps += 1
+
+    def _reduce_parts(self, x: Array, comm: Collectives) -> None:
         for part in self.parts:
             values = x[part.where]
             if values.size < self.smallest or self.steps < self.warmup:
@@ -85,7 +94,6 @@ class BucketReducer:
                 mean, _, part.state = reduce_with_residual(part.reducer, values, part.residual, comm, part.state)
             if mean is not values:
                 values[:] = mean
-        self.steps += 1
 
     def reduce_and_record(self, x: Array, comm: Collectives, algorithm: str) -> None:
         """Call `reduce` with this all-reduce algorithm, and record its bytes and seconds in `cost`. Collective."""

@@ -8,7 +8,9 @@ zeros elsewhere.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TypeVar
 
 import numpy as np
@@ -18,7 +20,8 @@ from hpcai.comm.levels import Levels
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import RankMismatch
-from hpcai.ops.blocks import BLOCK
+from hpcai.ops.blocks import BLOCK, block_count
+from hpcai.ops.gpu import payload_launches
 
 T = TypeVar("T")
 
@@ -26,6 +29,8 @@ MIN_ELEMENTS_PER_NODE = 32 * BLOCK
 """A rail's chunk has at least this many elements for each node. Messages are padded to whole blocks, which then adds 3 %."""
 
 EMPTY = slice(0, 0)
+
+_is_repeated = ContextVar("is_repeated", default=False)
 
 
 def rail_chunks(layout: NodeLayout, n: int, cut: int = BLOCK) -> list[slice]:
@@ -54,14 +59,38 @@ def own_chunk(chunks: list[slice], local_rank: int) -> slice:
     return chunks[local_rank] if local_rank < len(chunks) else EMPTY
 
 
-def require_equal_length(n: int, like: Array, comm: Collectives) -> None:
-    """Raise RankMismatch on all ranks unless all reduce n elements. Collective.
+@contextmanager
+def repeated(is_repeated: bool) -> Iterator[None]:
+    """Within this context, tell reducers whether all ranks have reduced with these states on this communicator before.
+
+    Then their lengths are equal, and their residuals are zero outside of their chunks, so `prepare` has nothing to do.
+    """
+    token = _is_repeated.set(is_repeated)
+    try:
+        yield
+    finally:
+        _is_repeated.reset(token)
+
+
+def prepare(x: Array, comm: Collectives, residuals: Sequence[tuple[Array, slice, int]]) -> None:
+    """Compare the ranks' lengths, and move to x what residuals from another layout hold outside of their chunks. Collective.
+
+    residuals: each with its chunk and its weight, as for `move_outside`.
+    """
+    if _is_repeated.get():
+        return
+    require_equal_length(x.size, comm)
+    for residual, chunk, weight in residuals:
+        move_outside(residual, chunk, x, weight)
+
+
+def require_equal_length(n: int, comm: Collectives) -> None:
+    """Raise RankMismatch on all ranks unless all reduce n elements. Collective, between the hosts.
 
     It is the one call in which all ranks take part. Without it, only one node or rail would notice a different call or a late
     rank, and the others would wait for that group.
     """
-    bounds = namespace(like).array([n, -n], np.int64)
-    longest, negated_shortest = comm.allreduce(bounds, "max").tolist()
+    longest, negated_shortest = comm.allreduce(np.array([n, -n], np.int64), "max").tolist()
     if longest != -negated_shortest:
         raise RankMismatch(f"a reducer expected arrays of one length on all ranks, got {-negated_shortest} to {longest} elements")
 
@@ -71,6 +100,9 @@ def move_outside(source: Array, kept: slice, target: Array, weight: int = 1) -> 
 
     These elements are zeros, which are only read, unless the residual comes from another layout.
     """
+    if namespace(source) is not np:
+        payload_launches.move_outside(source, kept, target, weight)
+        return
     for outside in (slice(0, kept.start), slice(kept.stop, source.size)):
         values = source[outside]
         if values.size and values.view(np.uint32).max():  # several times faster than any() of floats
@@ -78,30 +110,62 @@ def move_outside(source: Array, kept: slice, target: Array, weight: int = 1) -> 
             values[:] = 0
 
 
-def reduce_by_node(x: Array, residual: Array, levels: Levels, chunks: list[slice], along_rail: Callable[[slice], T]) -> T | None:
+def reduce_by_node(x: Array, levels: Levels, chunks: list[slice], along_rail: Callable[[Array, slice, float], T]) -> T | None:
     """Replace x by its mean over all ranks. Collective.
 
-    Args:   x, residual: (n,) f32. Only this rank's chunk of `residual` is read and written.
+    Args:   x: (n,) f32.
             levels, chunks: this rank's communicators, and the chunks of the rails.
-            along_rail: takes this rank's chunk, replaces it in x by the mean over the rail, and updates it in `residual`.
+            along_rail: takes the node's sum of this rank's chunk, that chunk's slice, and a scale. It replaces the sum by the
+                mean over the rail of the scaled sums.
     Returns: the result of `along_rail`; None on a rank without a chunk.
     """
     # The mean over nodes of `scale` times their sums is the mean over ranks, also for uneven nodes. And the codec sees values
     # of the size of one rank's array, where a sum might overflow fp16.
-    scale = np.float32(levels.nodes / levels.ranks)
+    scale = levels.nodes / levels.ranks
+    node = levels.node
+    chunk = own_chunk(chunks, node.rank)
+    rows = _padded_chunks(x, node.size, chunks)
     result = None
     with levels.phase():
-        _sum_on_node(x, levels, chunks)
+        if rows is None:
+            _sum_on_node(x, levels, chunks)
+        else:
+            node.reduce_scatter(rows.reshape(-1))
     with levels.phase():
-        if levels.node.rank < len(chunks):
-            chunk = chunks[levels.node.rank]
-            x[chunk] *= scale
-            residual[chunk] *= scale
-            result = along_rail(chunk)
-            residual[chunk] /= scale
+        if node.rank < len(chunks):
+            node_sum = x[chunk] if rows is None else rows[node.rank, : chunk.stop - chunk.start]
+            result = along_rail(node_sum, chunk, scale)
     with levels.phase():
-        _spread_on_node(x, levels, chunks)
+        if rows is None:
+            _spread_on_node(x, levels, chunks)
+        else:
+            node.allgather(rows.reshape(-1))
+            payload_launches.unpad_chunks(x, rows, chunks)
     return result
+
+
+@contextmanager
+def scaled(x: Array, residual: Array, scale: float) -> Iterator[None]:
+    """Multiply x by `scale`, and the residual only within this context."""
+    if scale != 1:
+        x *= np.float32(scale)
+        residual *= np.float32(scale)
+    yield
+    if scale != 1:
+        residual /= np.float32(scale)
+
+
+def _padded_chunks(x: Array, ranks: int, chunks: list[slice]) -> Array | None:
+    """Return a copy of a GPU's array with one row for each of the node's ranks, if its chunks would need more than one collective
+    each way; else None. On a GPU two copies are expected to cost less than further collectives.
+    """
+    is_even = len(chunks) == ranks and ranks * chunks[0].stop == x.size
+    if namespace(x) is np or len(chunks) == 1 or is_even:
+        return None
+    longest = chunks[-1].stop - chunks[-1].start
+    rows: Array = namespace(x).empty((ranks, block_count(longest) * BLOCK), np.float32)
+    payload_launches.pad_chunks(rows, x, chunks)
+    return rows
 
 
 def _sum_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:

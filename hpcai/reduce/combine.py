@@ -8,8 +8,7 @@ from __future__ import annotations
 import itertools
 import threading
 import warnings
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,10 +18,11 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_keeping, payload_bytes
+from hpcai.compress.row_coder import row_coder_for
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
-from hpcai.reduce import by_node
+from hpcai.reduce import by_node, gpu_rows
 from hpcai.reduce.block_rows import BlockRows, fields_of
 from hpcai.reduce.reducer import Reduced, Reducer, State, chunks_of, in_default_float_mode, taking_foreign_arrays, with_chunks
 
@@ -86,7 +86,7 @@ def by_gather(codec: Codec) -> Reducer:
     """Return a reducer in which every rank gets every payload and adds the decoded arrays, in the order of ranks.
 
     It suits few ranks, and payloads whose sum needs as many bytes as all of them together. If the codec can cut arrays, they are
-    sent in parts of 1 MiB, which stay in the cache.
+    sent in parts of 1 MiB, which stay in the cache. A GPU sends one part.
 
     On N nodes with several ranks, the ranks of a node first sum their arrays exactly, and the nodes gather the payloads of these
     sums. A node's ranks share the encoding if the codec can cut arrays; otherwise its first rank encodes the whole sum. A
@@ -98,11 +98,6 @@ def by_gather(codec: Codec) -> Reducer:
     def chunks(layout: NodeLayout, n: int) -> list[slice]:
         return by_node.rail_chunks(layout, n, codec.cut)
 
-    def encode(x: Array, residual: Array, state: State) -> tuple[Payload, State]:
-        payload, state = codec.encode(x, state)
-        np.subtract(x, codec.decode(payload, x.size), out=residual)
-        return payload, state
-
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         residual = np.empty_like(x) if levels_of(comm) is None else zero_residual(x)
@@ -113,19 +108,17 @@ def by_gather(codec: Codec) -> Reducer:
         return gather(x, residual, comm, state, feedback=True)
 
     def gather(x: Array, residual: Array, comm: Collectives, state: State, feedback: bool) -> Reduced:
-        encoder = partial(encode_keeping, codec) if feedback else encode
         levels = levels_of(comm)
         if levels is None:
-            return _finish(codec, x, residual, comm, state, _gather(codec, encoder, x, residual, comm, state))
+            return _finish(codec, x, residual, comm, state, _gather(codec, x, residual, comm, state, feedback))
 
-        def along_rail(chunk: slice) -> _Exchanged:
-            return _gather(codec, encoder, x[chunk], residual[chunk], levels.rail, state)
+        def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
+            return _gather(codec, node_sum, residual[chunk], levels.rail, state, feedback, scale)
 
-        by_node.require_equal_length(x.size, x, comm)
         rail_chunks = chunks(layout_of(comm), x.size)
-        if feedback:
-            by_node.move_outside(residual, by_node.own_chunk(rail_chunks, levels.node.rank), x)
-        return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail))
+        residuals = [(residual, by_node.own_chunk(rail_chunks, levels.node.rank), 1)]
+        by_node.prepare(x, comm, residuals if feedback else [])
+        return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, levels, rail_chunks, along_rail))
 
     return with_chunks(in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep)), chunks)
 
@@ -148,7 +141,7 @@ def by_scatter(codec: Codec) -> Reducer:
 
     With error feedback, the owner keeps the residual of the second encoding and adds it to its next mean. In the owner's gradient
     that residual would count P times and be encoded once more. If the codec can cut arrays, chunks are exchanged in pieces that
-    stay in the cache.
+    stay in the cache. A GPU sends whole chunks.
 
     On N nodes with several ranks, the ranks of a node first sum their arrays exactly and share the encoding of the sum, and the
     nodes own the chunks. Two such nodes gather their payloads instead: that sends the same bytes, and encodes only once. A
@@ -160,11 +153,16 @@ def by_scatter(codec: Codec) -> Reducer:
     """
     field_bytes = fields_of(codec)
 
-    def exchange(x: Array, residual: Array, comm: Collectives, state: ScatterState) -> _Exchanged:
+    def exchange(x: Array, residual: Array, comm: Collectives, state: ScatterState, scale: float = 1.0) -> _Exchanged:
+        coder = row_coder_for(codec, x)
+        if coder is not None and coder.decode is not None:
+            owned = owned_chunk(x.size, comm.size, comm.rank)
+            return _Exchanged(state, gpu_rows.scatter(coder, x, residual, state.owed, owned, comm, scale) - 2 * x.nbytes)
         has_short_chunks = comm.size > MAX_CODED_IN_TURN and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK
-        if field_bytes and has_short_chunks and namespace(x) is np:
-            return _scatter_at_once(codec, BlockRows(x.size, comm.size, field_bytes), x, residual, comm, state)
-        return _scatter(codec, x, residual, comm, state)
+        with by_node.scaled(x, residual, scale):
+            if field_bytes and has_short_chunks and namespace(x) is np:
+                return _scatter_at_once(codec, BlockRows(x.size, comm.size, field_bytes), x, residual, comm, state)
+            return _scatter(codec, x, residual, comm, state)
 
     def init(x: Array) -> State:
         return ScatterState(codec.init(x), codec.init(x), zero_residual(x))
@@ -186,20 +184,21 @@ def by_scatter(codec: Codec) -> Reducer:
         if levels is None:
             return _finish(codec, x, residual, comm, state, exchange(x, residual, comm, state))
 
-        def along_rail(chunk: slice) -> _Exchanged:
+        def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
             if levels.nodes <= MAX_GATHERING:
-                gathered = _gather(codec, partial(encode_keeping, codec), x[chunk], residual[chunk], levels.rail, state.first)
+                gathered = _gather(codec, node_sum, residual[chunk], levels.rail, state.first, feedback=True, scale=scale)
                 return gathered._replace(state=state._replace(first=gathered.state))
-            scattered = exchange(x[chunk], residual[chunk], levels.rail, state._replace(owed=state.owed[chunk]))
+            scattered = exchange(node_sum, residual[chunk], levels.rail, state._replace(owed=state.owed[chunk]), scale)
             return scattered._replace(state=scattered.state._replace(owed=state.owed))
 
-        by_node.require_equal_length(x.size, x, comm)
         layout = layout_of(comm)
         rail_chunks = by_node.rail_chunks(layout, x.size)
-        if feedback:
-            by_node.move_outside(residual, by_node.own_chunk(rail_chunks, levels.node.rank), x)
-            by_node.move_outside(state.owed, owner_chunk(layout, x.size, comm.rank), x, comm.size)
-        return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, residual, levels, rail_chunks, along_rail))
+        residuals = [
+            (residual, by_node.own_chunk(rail_chunks, levels.node.rank), 1),
+            (state.owed, owner_chunk(layout, x.size, comm.rank), comm.size),
+        ]
+        by_node.prepare(x, comm, residuals if feedback else [])
+        return _finish(codec, x, residual, comm, state, by_node.reduce_by_node(x, levels, rail_chunks, along_rail))
 
     return with_chunks(in_default_float_mode(Reducer(codec.name, init, reduce, keep)), by_node.rail_chunks)
 
@@ -215,15 +214,38 @@ class _Exchanged(NamedTuple):
     surplus_bytes: int
 
 
-def _gather(codec: Codec, encode: Callable[..., Any], x: Array, residual: Array, comm: Collectives, state: State) -> _Exchanged:
-    """Replace x by the mean of the payloads of all ranks of `comm`. encode(x, residual, state) -> (payload, state)."""
-    parts = gather_parts(x.size, codec.cut)
+def _gather(
+    codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, feedback: bool, scale: float = 1.0
+) -> _Exchanged:
+    """Replace x by the mean of all ranks' payloads of scale * x, or with `feedback` of scale * (x + residual)."""
+    if (coder := row_coder_for(codec, x)) is not None:
+        return _Exchanged(state, gpu_rows.gather(coder, x, residual, comm, feedback, scale) - 2 * x.nbytes)
+    with by_node.scaled(x, residual, scale):
+        return _gather_in_parts(codec, x, residual, comm, state, feedback)
+
+
+def _encode_alone(codec: Codec, x: Array, residual: Array, state: State) -> tuple[Payload, State]:
+    """As `encode_keeping`, but the residual is only written."""
+    payload, state = codec.encode(x, state)
+    namespace(x).subtract(x, codec.decode(payload, x.size), out=residual)
+    return payload, state
+
+
+def _cut_for(codec: Codec, x: Array, state: State) -> int:
+    """Return where x may be cut for a CPU's cache; 0 on a GPU, unless the codec has a state, which may count the pieces."""
+    return codec.cut if namespace(x) is np or state is not None else 0
+
+
+def _gather_in_parts(codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, feedback: bool) -> _Exchanged:
+    """As `_gather`, by the codec's own functions."""
+    encode = encode_keeping if feedback else _encode_alone
+    parts = gather_parts(x.size, _cut_for(codec, x, state))
     layouts: list[PayloadLayout] = []
 
     def rows() -> Iterator[Array]:
         nonlocal state
         for part in parts:  # two buffers are enough: a part is decoded before the next but one is encoded
-            payload, state = encode(x[part], residual[part], state)
+            payload, state = encode(codec, x[part], residual[part], state)
             rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), turn=len(layouts) % 2)
             _pack_into(rows[comm.rank], payload)
             layouts.append(_payload_layout(payload))
@@ -242,7 +264,7 @@ def _gather(codec: Codec, encode: Callable[..., Any], x: Array, residual: Array,
 def _scatter(codec: Codec, x: Array, residual: Array, comm: Collectives, state: ScatterState) -> _Exchanged:
     """Replace x by the mean of x + residual over the ranks of `comm`, each of which averages one chunk."""
     first, second, owner_residual = state
-    rounds = scatter_rounds(x.size, comm.size, codec.cut)
+    rounds = scatter_rounds(x.size, comm.size, _cut_for(codec, x, first))
     layouts: list[list[PayloadLayout]] = []
     round_numbers = itertools.count()
 
@@ -455,19 +477,25 @@ def _payload_layout(payload: Payload) -> PayloadLayout:
 def _unpack(row: Array, layout: PayloadLayout) -> Payload:
     parts, offset = [], 0
     for dtype, shape, nbytes in layout:
-        parts.append(row[offset : offset + nbytes].view(dtype).reshape(shape))
+        raw = row[offset : offset + nbytes]
+        if offset % dtype.itemsize and namespace(row) is not np:  # a GPU faults on an element that is not aligned
+            raw = raw.copy()
+        parts.append(raw.view(dtype).reshape(shape))
         offset += nbytes
     return tuple(parts)
 
 
 def _row_buffer(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
     """Return (P, bytes) uint8, uninitialised. It is one of this thread's four buffers, which are reused so that their pages and
-    requests already exist.
+    requests already exist. On a GPU it comes from cupy's pool, which knows the stream and the device.
     """
-    row_bytes, buffers = _padded(nbytes), _thread_buffers.__dict__.setdefault("rows", {})
-    buffer = buffers.get((xp, turn))
+    row_bytes = _padded(nbytes)
+    if xp is not np:
+        return xp.empty((ranks, row_bytes), np.uint8)
+    buffers = _thread_buffers.__dict__.setdefault("rows", {})
+    buffer = buffers.get(turn)
     if buffer is None or len(buffer) < ranks * row_bytes:
-        buffer = buffers[xp, turn] = xp.empty(ranks * row_bytes, np.uint8)
+        buffer = buffers[turn] = np.empty(ranks * row_bytes, np.uint8)
     return buffer[: ranks * row_bytes].reshape(ranks, row_bytes)
 
 

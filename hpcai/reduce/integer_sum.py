@@ -12,6 +12,7 @@ from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers
 from hpcai.ops.blocks import block_count
+from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
@@ -38,8 +39,11 @@ def integer_sum() -> Reducer:
         xp, (limit, lane) = namespace(x), lanes_for(comm.size)
         scales = integers.block_tops_into(xp.empty(block_count(x.size), np.float32), x, residual)
         comm.allreduce(scales, "max")
-        scales /= np.float32(limit)
-        scales[scales < SMALLEST_SCALE] = 0
+        if xp is np:
+            scales /= np.float32(limit)
+            scales[scales < SMALLEST_SCALE] = 0
+        else:
+            payload_launches.divide_tops(scales, limit)
         words = xp.zeros(-(-x.size * lane.itemsize // 4), np.int32)
         lanes = words.view(lane)[: x.size]
         integers.encode_lanes_into(lanes, scales, residual, limit)

@@ -9,6 +9,8 @@ Source: Vogels, Karimireddy & Jaggi, arXiv:1905.13727. Here Cholesky QR in f64 o
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
+from itertools import pairwise
 from math import prod
 from typing import Any
 
@@ -18,7 +20,9 @@ from hpcai import ops
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.ops import random, signature
-from hpcai.ops.signature import takes
+from hpcai.ops.gpu.device import address
+from hpcai.ops.gpu.low_rank_launches import LowRank
+from hpcai.ops.signature import described, takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
 ArraySpec = tuple[int, tuple[int, ...]]
@@ -36,7 +40,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     """
     signature.require_counts(power_sgd, 1, approximation_rank=approximation_rank)
     random.check_seed(seed)
-    r = approximation_rank
+    r = int(approximation_rank)
     matrices = [(start, shape) for start, shape in places if len(shape) == 2 and r * sum(shape) < prod(shape)]
 
     def init(x: Array) -> State:
@@ -51,13 +55,41 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         starts = [*(start for start, _ in matrices), n]
         return [slice(end, start) for end, start in zip(ends, starts, strict=True) if end < start]
 
+    @cache
+    def kernels_for(n: int) -> LowRank:
+        ends = [0, *(start + prod(shape) for start, shape in matrices)]
+        if max(ends) > n:
+            raise ValueError(f"powersgd: expected an array of at least {max(ends)} elements, the end of its matrices, got {n}")
+        return LowRank(matrices, unfactored(n), r)
+
+    def keep_on_gpu(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+        """As `keep`, in the same few kernels for any number of matrices."""
+        xp, kernels = namespace(x), kernels_for(x.size)
+        shapes = [(columns, r) for _, (_, columns) in matrices]
+        previous = _stacked(state, shapes, xp)
+
+        ps = xp.empty(kernels.p_size, np.float32)
+        kernels.left_factors(ps, residual, x, previous)
+        comm.allreduce(ps, "mean")
+        ops.orthonormalise_into.trusted(ps.reshape(-1, r), [rows for _, (rows, _) in matrices])
+
+        qs, flat = _allocate_factors(xp, shapes, kernels.tail_size)
+        kernels.right_factors(flat, residual, x, ps)
+        comm.allreduce(flat, "mean")
+
+        kernels.approximate(x, residual, ps, flat)
+        kernels.restore_zero_columns(flat, previous)
+        return Reduced(x, residual, tuple(qs))
+
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+        if namespace(x) is not np:
+            return keep_on_gpu(x, residual, comm, state)
         means, ms, rest = views(x), views(residual), unfactored(x.size)
         for s in rest:
             residual[s] += x[s]
 
-        ps, flat = _allocate_factors(namespace(x), [(len(M), r) for M in ms])
+        ps, flat = _allocate_factors(np, [(len(M), r) for M in ms])
         for X, M, Q, P in zip(means, ms, state, ps, strict=True):
             for rows in _row_blocks(M):
                 M[rows] += X[rows]
@@ -65,7 +97,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         comm.allreduce(flat, "mean")
         ops.orthonormalise_into.trusted(flat.reshape(-1, r), [len(M) for M in ms])
 
-        qs, flat = _allocate_factors(namespace(x), [(M.shape[1], r) for M in ms], sum(s.stop - s.start for s in rest))
+        qs, flat = _allocate_factors(np, [(M.shape[1], r) for M in ms], sum(s.stop - s.start for s in rest))
         for M, P, Q in zip(ms, ps, qs, strict=True):
             np.matmul(M.T, P, out=Q)
         tail = flat[flat.size - sum(s.stop - s.start for s in rest) :]
@@ -89,6 +121,19 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         return keep(x, np.zeros_like(x), comm, state)
 
     return in_default_float_mode(Reducer(f"powersgd:{r}", init, reduce, keep))
+
+
+def _stacked(factors: Sequence[Array], shapes: list[tuple[int, int]], xp: Any) -> Array:
+    """Return a GPU array at whose address the factors lie in turn: the first of them if they do already, as after each step."""
+    if [(factor.shape, factor.dtype) for factor in factors] != [(shape, np.float32) for shape in shapes]:
+        got = [described(factor) for factor in factors]
+        raise ValueError(f"powersgd: expected a state of f32 factors of the shapes {shapes}, got {got}; use the reducer's init")
+    if not factors:
+        return xp.empty(0, np.float32)
+    are_adjacent = all(address(a) + a.nbytes == address(b) for a, b in pairwise(factors))
+    if are_adjacent and all(namespace(factor) is xp and factor.flags.c_contiguous for factor in factors):
+        return factors[0]
+    return xp.concatenate(factors).reshape(-1)
 
 
 def _row_blocks(M: Array) -> list[slice]:

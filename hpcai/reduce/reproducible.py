@@ -16,6 +16,7 @@ import numpy as np
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers
+from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
@@ -35,18 +36,33 @@ def reproducible() -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
+        if namespace(x) is not np:
+            return Reduced(_mean_on_gpu(x, comm), None, state)
         largest = global_largest_magnitude(x, comm)
         if not np.isfinite(largest):
             x[:] = np.nan
             return Reduced(x, None, state)
         unit = unit_for(exponent_of(largest))
-        sums = integers.add_fixed_into(namespace(x).zeros(x.size, np.int64), x, unit)
+        sums = integers.add_fixed_into(np.zeros(x.size, np.int64), x, unit)
         comm.allreduce(sums, "sum")
         integers.from_fixed_into(x, sums, unit)
         x /= np.float32(comm.size)
         return Reduced(x, None, state)
 
     return in_default_float_mode(Reducer("reproducible", lambda x: None, reduce))
+
+
+def _mean_on_gpu(x: Array, comm: Collectives) -> Array:
+    """Replace x by the same mean as on CPUs. The kernels derive the unit themselves, so that the host need not wait for it."""
+    xp = namespace(x)
+    largest = xp.zeros(1, np.float64)
+    payload_launches.raise_to_largest_magnitude(largest, x)
+    comm.allreduce(largest, "max")
+    sums = xp.empty(x.size, np.int64)
+    payload_launches.to_fixed_below(sums, x, largest, BITS)
+    comm.allreduce(sums, "sum")
+    payload_launches.mean_of_fixed(x, sums, largest, BITS, comm.size)
+    return x
 
 
 def global_largest_magnitude(x: Array, comm: Collectives) -> float:

@@ -12,6 +12,9 @@
 //       x of both is memory where there is one
 //   scatter_add(float* out, long n, const unsigned* index, const float* value, long count, float weight)
 //   scatter_zero(float* out, long n, const unsigned* index, long count)
+//   scaled_sum(float* residual, const float* x, long n, bool feedback, float scale)     residual = scale x, + scale residual with feedback
+//   average_rows_sparse(const unsigned char* rows, long count, long row_bytes, float* out, long n, long k, float weight)
+//       out = 0 + weight row 0 + weight row 1 + ..., in this order; a row has k ascending indices, then their k values
 //
 // Of x as rows of `width` elements, by their numbers:
 //   gather_rows(float* rows, const float* x, long n, const unsigned* index, long count, long width)      zeros past the end of x
@@ -19,6 +22,7 @@
 //   scatter_zero_rows(float* x, long n, const unsigned* index, long count, long width)
 #include "hpcai/half.hpp"
 #include "rows.hpp"
+#include "scan.hpp"
 
 namespace hpcai {
 
@@ -47,32 +51,6 @@ HPCAI_TILE bool comes_last(unsigned* ended) {
     __syncthreads();
     __threadfence();
     return last;
-}
-
-// The exclusive prefix sum over lanes or threads; `all` becomes the total.
-template <class T>
-HPCAI_TILE T before_in_warp(T mine, T& all) {
-    T sum = mine;
-    for (unsigned other = 1; other < 32; other *= 2) {
-        const T more = __shfl_up_sync(0xffffffffu, sum, other);
-        if (threadIdx.x % 32 >= other) sum += more;
-    }
-    all = __shfl_sync(0xffffffffu, sum, 31);
-    return sum - mine;
-}
-template <class T>
-HPCAI_TILE T before_in_block(T mine, T& all) {
-    __shared__ T of_warps[32];
-    T before = before_in_warp(mine, all);
-    __syncthreads();
-    if (threadIdx.x % 32 == 0) of_warps[threadIdx.x / 32] = all;
-    __syncthreads();
-    all = 0;
-    for (unsigned warp = 0; warp < blockDim.x / 32; ++warp) {
-        if (warp == threadIdx.x / 32) before += all;
-        all += of_warps[warp];
-    }
-    return before;
 }
 
 // One warp finds the bin in which the need-th largest is. A lane has 64 bins, the first lane the highest.
@@ -204,6 +182,54 @@ extern "C" __global__ void scatter_add(float* out, long n, const unsigned* index
 extern "C" __global__ void scatter_zero(float* out, long n, const unsigned* index, long count) {
     for (long i = long(blockIdx.x) * blockDim.x + threadIdx.x; i < count; i += long(gridDim.x) * blockDim.x)
         if (index[i] < n) out[index[i]] = 0.0f;
+}
+
+extern "C" __global__ void scaled_sum(float* residual, const float* x, long n, bool feedback, float scale) {
+    const auto sum = [=](float* kept, const float* own) {
+        for (int j = 0; j < 4; ++j) kept[j] = feedback ? kept[j] * scale + own[j] * scale : own[j] * scale;
+    };
+    each_piece<4>(n, sum, updates(residual), reads(x));
+}
+
+namespace hpcai {
+
+// How many of k ascending indices are below `limit`.
+HPCAI_TILE long count_below(const unsigned* index, long k, long limit) {
+    long low = 0, high = k;
+    while (low < high) {
+        const long middle = (low + high) / 2;
+        if (index[middle] < limit) low = middle + 1;
+        else high = middle;
+    }
+    return low;
+}
+
+}  // namespace hpcai
+
+// A block sums a tile of `out` in shared memory. Each thread finds the tile's entries in one row; then all add row after row.
+extern "C" __global__ void __launch_bounds__(256) average_rows_sparse(const std::uint8_t* rows, long count, long row_bytes, float* out,
+                                                                      long n, long k, float weight) {
+    __shared__ float sums[kOfTile];
+    __shared__ unsigned begins[256], ends[256];
+    const auto indices = [=](long row) { return reinterpret_cast<const unsigned*>(rows + row * row_bytes); };
+    for (long tile = long(blockIdx.x) * kOfTile; tile < n; tile += long(gridDim.x) * kOfTile) {
+        for (int i = threadIdx.x; i < kOfTile; i += blockDim.x) sums[i] = 0.0f;
+        for (long first = 0; first < count; first += blockDim.x) {
+            if (first + threadIdx.x < count) {
+                begins[threadIdx.x] = unsigned(count_below(indices(first + threadIdx.x), k, tile));
+                ends[threadIdx.x] = unsigned(count_below(indices(first + threadIdx.x), k, tile + kOfTile));
+            }
+            __syncthreads();
+            for (unsigned r = 0; r < blockDim.x && first + r < count; ++r) {
+                const unsigned* index = indices(first + r);
+                const float* value = reinterpret_cast<const float*>(index + k);
+                for (long i = long(begins[r]) + threadIdx.x; i < ends[r]; i += blockDim.x)
+                    if (within(index[i] - tile, kOfTile)) sums[index[i] - tile] += weight * value[i];
+                __syncthreads();
+            }
+        }
+        for (int i = threadIdx.x; i < kOfTile && tile + i < n; i += blockDim.x) out[tile + i] = sums[i];
+    }
 }
 
 namespace hpcai {

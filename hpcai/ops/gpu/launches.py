@@ -219,10 +219,15 @@ SEARCH, TILE = 3 * 2048 + 6, 4096
 
 @kernel
 def largest(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:  # noqa: D103
-    xp, n = namespace(x), x.size
+    xp = namespace(x)
+    return largest_into(xp.empty(k, np.uint32), xp.empty(k, np.float32), x, memory)
+
+
+def largest_into(index: Array, value: Array, x: Array, memory: Array | None) -> tuple[Array, Array]:
+    """As `largest`, into these arrays of k elements."""
+    xp, n, k = namespace(x), x.size, index.size
     if n >= 2**32:
         raise ValueError(f"top-k: expected fewer than 2**32 elements, got {n}")
-    index, value = xp.empty(k, np.uint32), xp.empty(k, np.float32)
     if k == 0:
         if memory is not None:
             memory += x

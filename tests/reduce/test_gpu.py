@@ -1,0 +1,263 @@
+"""Reducers on GPU arrays: the bits of the CPU, few kernels and collectives on any number of ranks, and no wait for the device."""
+
+import threading
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from hpcai.comm import pipelined
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.levels import Levels, has_two_levels
+from hpcai.compress import quantize, top_k
+from hpcai.compress.codec import Codec
+from hpcai.compress.row_coder import row_coder_for
+from hpcai.core.xp import namespace
+from hpcai.errors import RankMismatch
+from hpcai.reduce import by_node, combine
+from hpcai.reduce.bucket import BucketPart, BucketReducer
+from hpcai.reduce.codec_table import CODECS, WITHOUT_RESIDUAL
+from hpcai.reduce.combine import by_gather, by_scatter, error_feedback
+from hpcai.reduce.counting import Counting, SilentRank
+from hpcai.reduce.named import by_name
+from tests import device
+from tests.nodes import on_nodes
+from tests.ops.test_blocks import KINDS, values
+
+pytestmark = [pytest.mark.filterwarnings("ignore::RuntimeWarning"), pytest.mark.filterwarnings("ignore:.*sends more bytes")]
+
+ARGUMENTS = {"BITS": "4", "RATIO": "0.1", "RANK": "2"}
+NAMES = [f"{base}:{ARGUMENTS[argument]}" if argument else base for base, _, argument in (row.partition(":") for row in CODECS)]
+"""A value of --compress for every row of the table."""
+
+IN_ROWS = ["bf16", "fp16", "fp8", "int8", "int4", "sign", "dynamiq:4", "topk:0.1"]
+"""Those that have a row coder."""
+
+HOSTS = {"2 ranks": "aa", "5 ranks": "aaaaa", "2 x 2": "aabb", "3 x 2": "aabbcc", "uneven": "aaabb"}
+BUCKET = 25 << 18
+
+
+@pytest.fixture(autouse=True)
+def cupy(monkeypatch):
+    monkeypatch.setattr(by_node, "MIN_ELEMENTS_PER_NODE", 256)  # so that short arrays use all rails
+    return device.library("cupy")
+
+
+def arrays_in(x):
+    if isinstance(x, tuple):
+        return [array for child in x for array in arrays_in(child)]
+    return [np.array(device.off(x))] if x is not None else []
+
+
+def history(hosts, reducer, xp, gradients):
+    """Return for each rank all means, residuals and states of reductions of the arrays that gradients(rank) gives."""
+
+    def program(comm):
+        arrays = [device.on(xp, x) for x in gradients(comm.rank)]
+        state, seen = reducer.init(arrays[0]), []
+        for x in arrays:
+            reduced = reducer.reduce(x, comm, state)
+            state = reduced.state
+            seen += arrays_in(reduced)
+        return seen
+
+    return on_nodes(hosts, program)
+
+
+def assert_bits_of_the_cpu(hosts, reducer, cupy, gradients):
+    actual, expected = (history(hosts, reducer, xp, gradients) for xp in (cupy, np))
+    for of_gpu, of_cpu in zip(actual, expected, strict=True):
+        for a, b in zip(of_gpu, of_cpu, strict=True):
+            np.testing.assert_array_equal(a, b)
+            np.testing.assert_array_equal(np.signbit(a) & (a == a), np.signbit(b) & (b == b))
+    return actual
+
+
+def steps_of(n, *kinds):
+    return lambda rank: [values(kind, n, 10 * rank + step) for step, kind in enumerate(kinds)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", HOSTS.values(), ids=HOSTS)
+@pytest.mark.parametrize("name", IN_ROWS)
+def test_means_residuals_and_states_have_the_bits_of_the_cpu(cupy, name, hosts):
+    reducer = by_name(name, len(hosts))
+    results = assert_bits_of_the_cpu(hosts, reducer, cupy, steps_of(2_051, "normal", "normal", "not finite"))
+    last_mean = 2 * len(results[0]) // 3
+    assert all(np.isfinite(seen[0]).all() and not np.isfinite(seen[last_mean]).all() for seen in results)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [*IN_ROWS, "int8sum", "reproducible"])
+def test_hard_values_without_feedback_have_the_bits_of_the_cpu(cupy, name):
+    kinds = [kind for kind in KINDS if kind != "zeros" or name != "topk:0.1"]  # the sign of a residual's zero may differ
+    assert_bits_of_the_cpu("aa", by_name(name, 2, feedback=False), cupy, steps_of(515, *kinds))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n", [0, 1, 300, 1024])
+@pytest.mark.parametrize("name", ["int4", "dynamiq:3", "topk:0.1"])
+def test_short_arrays_leave_ranks_and_rails_without_a_chunk(cupy, name, n):
+    assert_bits_of_the_cpu("aabbcc", by_name(name, 6), cupy, steps_of(n, "normal"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["int8sum", "randomk:0.1", "reproducible"])
+def test_sums_have_the_bits_of_the_cpu(cupy, name):
+    assert_bits_of_the_cpu("aaa", by_name(name, 3), cupy, steps_of(1_001, "normal", "normal", "not finite"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "n"), [("dynamiq:5", combine.PART + 700), ("topk:0.1", 9_001)])
+def test_arrays_longer_than_a_span_or_a_tile_have_the_bits_of_the_cpu(cupy, name, n):
+    x = values("normal", n) * np.repeat(np.exp2(np.arange(n) % 7), 256)[:n].astype(np.float32)
+    x[512:1024] = 0
+    assert_bits_of_the_cpu("a", by_name(name, 1), cupy, lambda rank: [x.copy()])
+
+
+@pytest.mark.slow
+def test_top_k_adds_more_rows_than_a_block_has_threads_in_their_order(cupy):
+    codec, n = top_k.top_k(0.5), 8
+    payloads = [codec.encode(values("normal", n, rank), None)[0] for rank in range(259)]
+    expected, mean = np.zeros(n, np.float32), cupy.empty(n, np.float32)
+    for payload in payloads:
+        codec.add(expected, payload, 1 / len(payloads))
+    rows = np.stack([np.concatenate([part.view(np.uint64) for part in payload]) for payload in payloads])
+    row_coder_for(codec, mean).average(mean, cupy.asarray(rows))
+    np.testing.assert_array_equal(mean.get(), expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rank", [1, 3])
+def test_power_sgd_agrees_with_the_cpu(cupy, rank):
+    places = [(3, (131, 9)), (1182, (9,)), (1191, (10, 37)), (1561, (8, 8))]
+
+    def gradients(of_rank):
+        steps = steps_of(1630, "normal", "normal", "not finite")(of_rank)
+        steps[0][1561:1625] = 0  # its Q becomes zero, and must get the previous one back
+        return steps
+
+    actual, expected = (history("aa", by_name(f"powersgd:{rank}", 2, places), xp, gradients) for xp in (cupy, np))
+    for a, b in zip(actual[1], expected[1], strict=True):
+        np.testing.assert_allclose(a, b, atol=1e-4)
+
+
+def test_power_sgd_refuses_matrices_outside_of_the_array(cupy):
+    reducer, x = by_name("powersgd:1", 1, [(0, (8, 8))]), cupy.zeros(63, np.float32)
+    with pytest.raises(ValueError, match="at least 64 elements"):
+        reducer.reduce(x, SilentRank(0, 1), reducer.init(x))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("combined", [by_gather, by_scatter])
+def test_a_codec_that_counts_its_pieces_gets_those_of_the_cpu(cupy, combined, monkeypatch):
+    monkeypatch.setattr(combine, "PART", 256)
+    monkeypatch.setattr(combine, "PIECE", 256)
+    reducer = error_feedback(combined(quantize.int8(stochastic=True)))
+    assert_bits_of_the_cpu("aa", reducer, cupy, steps_of(1_100, "normal", "normal"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("combined", "hosts"), [(by_gather, "aabb"), (by_scatter, "aaa")])
+def test_a_codec_of_two_functions_gets_aligned_gpu_arrays_in_one_piece(cupy, combined, hosts, monkeypatch):
+    lengths = {np: [], cupy: []}
+
+    def encode(x, state):
+        lengths[namespace(x)].append(x.size)
+        return (namespace(x).zeros(1, np.uint8), x.copy()), state
+
+    def decode(payload, n):
+        assert namespace(payload[1]) is np or payload[1].data.ptr % 4 == 0
+        return payload[1]
+
+    monkeypatch.setattr(combine, "PART", 256)
+    monkeypatch.setattr(combine, "PIECE", 256)
+    reducer = error_feedback(combined(Codec("own", encode, decode, cut=1)))
+    assert_bits_of_the_cpu(hosts, reducer, cupy, steps_of(1_536, "normal"))
+    assert max(lengths[np]) == 256 < min(lengths[cupy])
+
+
+def test_a_codec_with_a_replaced_function_loses_its_row_coder(cupy):
+    codec, x = quantize.int8(), cupy.empty(1, np.float32)
+    assert row_coder_for(codec._replace(name="mine"), x) is not None
+    assert row_coder_for(codec._replace(keep=None), x) is None
+    assert row_coder_for(codec, np.empty(1, np.float32)) is None
+
+
+@pytest.mark.slow
+def test_residuals_of_another_layout_are_delivered_as_on_the_cpu(cupy):
+    reducer = by_name("int8", 6)
+
+    def init(x):
+        memory, owed = (device.on(namespace(x), values("normal", x.size, seed)) for seed in (1, 2))
+        state = reducer.init(x)
+        return state._replace(memory=memory, inner=state.inner._replace(owed=owed))
+
+    assert_bits_of_the_cpu("aabbcc", reducer._replace(init=init), cupy, steps_of(2_051, "normal"))
+
+
+@pytest.mark.slow
+def test_ranks_with_arrays_on_cpus_and_on_gpus_are_refused(cupy):
+    def program(comm):
+        reducer, x = by_name("int8", 2), (cupy if comm.rank else np).zeros(256, np.float32)
+        reducer.reduce(x, comm, reducer.init(x))
+
+    with pytest.raises(RankMismatch, match="on a GPU"):
+        on_nodes("aa", program)
+
+
+def bucket_of(name, ranks, x):
+    matrices = [(start, (512, 511)) for start in range(0, x.size - (1 << 18), 1 << 18)]
+    reducer = by_name(name, ranks, matrices, feedback=False)
+    bucket = BucketReducer([BucketPart(slice(0, x.size), reducer, name not in WITHOUT_RESIDUAL)])
+    bucket.init(x)
+    return bucket
+
+
+def repeated_calls(name, comm, x):
+    """Return this thread's calls of CUDA, and the collectives, of a bucket's third reduction."""
+    bucket = bucket_of(name, comm.size, x)
+    for _ in range(2):
+        bucket.reduce(x, comm)
+    counting = Counting(comm)
+    with device.calls(dry=True) as calls:
+        bucket.reduce(x, counting)
+    return [call for call in calls if call.thread == threading.get_ident()], counting.calls
+
+
+class Idle(SilentRank):
+    """A rank whose collectives do nothing, so that only the reducer's own calls count."""
+
+    def levels(self):
+        if not has_two_levels(self.layout):
+            return None
+        nodes = len(self.layout.nodes)
+        return Levels(Idle(0, len(self.layout.nodes[0])), Idle(0, nodes), self.layout.smallest, nodes, self.size)
+
+    def allgather(self, x):
+        return x
+
+    alltoall = allgather
+    exchange_each = pipelined.exchange_in_turn
+
+
+SIZES = [[2], [3], [8], [64], [1] * 1000, [2, 2], [4] * 16, [3] * 21, [4, 3, 4], [4] * 1000]
+
+MAX_KERNELS = dict.fromkeys(NAMES, 6) | {"dynamiq:4": 10, "topk:0.1": 9, "powersgd:2": 8}
+"""A reducer's own kernels, without those of its collectives."""
+
+
+@device.only_standin
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
+def test_a_bucket_takes_few_kernels_and_no_wait_on_any_number_of_ranks(cupy, name):
+    x = cupy.empty(BUCKET + 3, np.float32)
+    for sizes in SIZES:
+        if name.startswith("topk") and len(sizes) > 64:  # each rank would hold 5 GB of payloads
+            continue
+        with device.calls(dry=True):
+            calls, collectives = repeated_calls(name, Idle(0, sum(sizes), NodeLayout.of_sizes(sizes)), x)
+        kinds = Counter(call.kind for call in calls)
+        assert kinds["kernel"] <= MAX_KERNELS[name], (sizes, calls)
+        assert len(collectives) <= 4, (sizes, collectives)
+        assert kinds.keys() <= {"kernel", "memset"} | ({"to device", "poll"} if name.startswith("randomk") else set()), calls
