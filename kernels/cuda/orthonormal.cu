@@ -29,7 +29,8 @@ HPCAI_TILE void invert_factor(Triangle<R>& inverse, Triangle<R>& gram) {
     const int lane = int(threadIdx.x);
     double trace = 0.0;
     for (int i = 0; i < R; ++i) trace += gram.of[i][i];
-    const double little = 1e-12 * (trace > 1e-300 ? trace : 1e-300), whole = trace - trace;  // 0, or NaN if something is not finite
+    const double little = trace > 0.0 ? 1e-12 * trace : 1.0;  // with a tiny term, the two inverses for a matrix of zeros would overflow
+    const double whole = trace - trace;                       // 0, or NaN if something is not finite
     __syncwarp();
     if (lane < R) gram.of[lane][lane] += little;
     for (int k = 0; k < R; ++k) {

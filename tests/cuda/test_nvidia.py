@@ -11,7 +11,7 @@ from tests.cuda import nvidia
 from tests.cuda.emulator import CUDA
 
 FILES = sorted(path.name for path in CUDA.glob("*.cu"))
-WITH_FALLBACK = ("codecs.cu", "integers.cu")
+WITH_FALLBACK = ("codecs.cu", "groups.cu", "integers.cu", "low_rank.cu")
 """Files whose code differs before sm_80, by Warp::max."""
 
 WIDE = {
@@ -30,7 +30,14 @@ WIDE = {
         "spread": (1, 1),
         "swap_rows": (2, 2),
     },
-    "codecs.cu": {f"encode_{form}": (4, 2) for form in FORMATS} | {f"add_{form}": (2, 2) for form in FORMATS},
+    "codecs.cu": {
+        **{f"encode_{form}": (4, 2) for form in FORMATS},
+        **{f"add_{form}": (2, 2) for form in FORMATS},
+        **{f"encode_rows_{form}": (4, 2) for form in (*FORMATS, "bf16", "f16")},
+        **{f"{verb}_rows_{form}": (0, 2) for verb in ("decode", "average") for form in (*FORMATS, "bf16", "f16")},
+    },
+    "groups.cu": {"group_scales": (4, 2), "group_planes": (2, 2), "decode_rows_groups": (0, 2)},
+    "rails.cu": {"pad_chunks": (1, 1), "unpad_chunks": (1, 1)},
     "integers.cu": {"block_tops": (4, 2), "encode_u8": (2, 2), "decode_u8": (0, 2)},
     "llama.cu": {"gate_f32": (2, 1), "gate_backward_f32": (3, 2), "rotate_f32": (4, 2), "soft_cap_bf16": (1, 2)},
     "optimizers.cu": {"adam_f32": (4, 3), "adam_bf16": (3, 3), "sum_of_squares_f32": (1, 0)},
