@@ -44,12 +44,19 @@ FOLD_CODES: dict[np.dtype, int] = CODES | {dtype: code for code, dtype in enumer
 """CODES, followed by the numbers of CPU_DTYPES."""
 
 
+_LIBRARIES: dict[type, Any] = {np.ndarray: np}
+"""The library of each type of array that `namespace` has seen."""
+
+
 def namespace(x: Any) -> Any:
     """Return the library of `x`: cupy for a cupy array, else numpy."""
-    if type(x) is np.ndarray:
-        return np
+    if type(x) in _LIBRARIES:
+        return _LIBRARIES[type(x)]
     cupy = sys.modules.get("cupy")
-    return cupy if cupy is not None and isinstance(x, cupy.ndarray) else np
+    if cupy is None or not isinstance(x, cupy.ndarray):
+        return np
+    _LIBRARIES[type(x)] = cupy
+    return cupy
 
 
 def to_host(x: Array) -> Array:

@@ -67,7 +67,7 @@ def empty(shape: tuple[int, ...], dtype: Any, xp: Any = np) -> Array:
     True
     """
     if xp is not np:
-        array: Array = xp.empty(shape, dtype)
+        array: Array = xp.ndarray(shape, dtype)
         return array
     dtype = np.dtype(dtype)
     nbytes = prod(shape) * dtype.itemsize

@@ -16,11 +16,10 @@
 //   sum_losses(double* total, long* correct, losses, right, rows)                one block
 //   cross_entropy_totals(double* total, long* correct, sums, picked, rows)       one block
 //
-// Sums of columns go through parts of some rows, whose sums sum_parts then adds, so that they have one order:
-//   column_sums_S(parts, x, rows, columns, long of_part)
-//   multiply_and_sum_S(x, by, parts, rows, columns, long of_part)
-//   layer_norm_gradients_S(of_weight, of_bias, dy, x, mean, inverse, rows, columns, long of_part)      of_bias may be null
-//   sum_parts(first, second, parts, count, columns)      parts: `count` rows for `first`, then as many for `second` or none
+// Sums of columns have blocks of 256 threads, and PARTS stands for `float* partial, unsigned* ended, long of_part`; see Parts.
+//   column_sums_S(sums, x, rows, columns, PARTS)
+//   multiply_and_sum_S(x, by, sums, rows, columns, PARTS)
+//   layer_norm_gradients_S(dweight, dbias, dy, x, mean, inverse, rows, columns, PARTS)      dbias may be null
 #include "hpcai/exponential.hpp"
 #include "rows.hpp"
 
@@ -28,29 +27,73 @@ namespace hpcai {
 
 HPCAI_TILE float exponential_of(float x) { return exponential<std::uint32_t>(x); }
 
-// Sums of `terms` over rows, four columns a thread. A block takes 128 columns of a part, and its warps take the rows in turn; the
-// warps' sums are added in order.
-template <int kSums, class Terms>
-HPCAI_TILE void sum_columns(float* const* parts, long rows, long columns, long of_part, Terms terms) {
-    __shared__ float of_warps[8][kSums][128];
-    const long groups = (columns + 127) / 128, all = (rows + of_part - 1) / of_part * groups;
+// Columns are summed in parts of `of_part` rows. A block takes a strip of 128 columns of a part. The block that ends a strip's last
+// part adds the parts in their order, so no block waits, and the result does not depend on which block that is.
+struct Parts {
+    float* partial;   // (sums, parts, columns); unused if there is one part
+    unsigned* ended;  // for each strip the parts that have ended; 0 before and after the kernel
+    long of_part;
+};
+
+constexpr int kStrip = 32 * kColumns;
+
+// store(s, column, total) for each sum of `terms` over rows first..end in a strip. Warps take the rows in turn, and their sums
+// are added in order.
+template <int kSums, class Terms, class Store>
+HPCAI_TILE void sum_strip(long strip, long first, long end, long columns, Terms terms, Store store) {
+    __shared__ float of_warps[8][kSums][kStrip];
     const unsigned lane = threadIdx.x % 32, warp = threadIdx.x / 32, warps = blockDim.x / 32;
-    for (long block = blockIdx.x; block < all; block += gridDim.x) {
-        const long part = block / groups, at = block % groups * 128 + lane * kColumns;
-        const long end = (part + 1) * of_part < rows ? (part + 1) * of_part : rows;
-        float sums[kSums][kColumns] = {};
-        if (at < columns)
-            for (long row = part * of_part + warp; row < end; row += warps) terms(row, at, sums);
-        __syncthreads();  // the last block's sums have been read
+    const long at = strip * kStrip + lane * kColumns;
+    float sums[kSums][kColumns] = {};
+    if (at < columns)
+        for (long row = first + warp; row < end; row += warps) terms(row, at, sums);
+    __syncthreads();  // the last call's sums have been read
+    for (int s = 0; s < kSums; ++s)
+        for (int k = 0; k < kColumns; ++k) of_warps[warp][s][lane * kColumns + k] = sums[s][k];
+    __syncthreads();
+    for (unsigned i = threadIdx.x; i < kStrip && strip * kStrip + i < columns; i += blockDim.x)
+        for (int s = 0; s < kSums; ++s) {
+            float total = of_warps[0][s][i];
+            for (unsigned w = 1; w < warps; ++w) total += of_warps[w][s][i];
+            store(s, strip * kStrip + i, total);
+        }
+}
+
+// Whether this block has ended the last of a strip's parts. Volatile reads then show it what the other blocks wrote.
+HPCAI_TILE bool ends_strip(unsigned* ended, long parts) {
+    __shared__ bool is_last;
+    __threadfence();
+    __syncthreads();
+    if (threadIdx.x == 0) {
+        is_last = atomicAdd(ended, 1u) == parts - 1;
+        if (is_last) *ended = 0;
+        __threadfence();
+    }
+    __syncthreads();
+    return is_last;
+}
+
+// totals[s] = the sums of `terms` over all rows, unless it is null.
+template <int kSums, class Terms>
+HPCAI_TILE void sum_columns(float* const* totals, long rows, long columns, Parts parts, Terms terms) {
+    const long strips = (columns + kStrip - 1) / kStrip, count = (rows + parts.of_part - 1) / parts.of_part;
+    volatile float* const partial = parts.partial;
+    const auto store_total = [&](int s, long column, float total) {
+        if (totals[s]) totals[s][column] = total;
+    };
+    const auto add_part = [&](long part, long at, float (*sums)[kColumns]) {
         for (int s = 0; s < kSums; ++s)
-            for (int k = 0; k < kColumns; ++k) of_warps[warp][s][lane * kColumns + k] = sums[s][k];
-        __syncthreads();
-        for (unsigned i = threadIdx.x; i < 128; i += blockDim.x)
-            for (int s = 0; s < kSums; ++s) {
-                float total = of_warps[0][s][i];
-                for (unsigned w = 1; w < warps; ++w) total += of_warps[w][s][i];
-                if (parts[s] && block % groups * 128 + i < columns) parts[s][part * columns + block % groups * 128 + i] = total;
-            }
+            for (int k = 0; k < kColumns; ++k)
+                if (at + k < columns) sums[s][k] += partial[(s * count + part) * columns + at + k];
+    };
+    for (long block = blockIdx.x; block < count * strips; block += gridDim.x) {
+        const long part = block / strips, strip = block % strips;
+        const long first = part * parts.of_part, end = part + 1 < count ? first + parts.of_part : rows;
+        sum_strip<kSums>(strip, first, end, columns, terms, [&](int s, long column, float total) {
+            if (count == 1) store_total(s, column, total);
+            else partial[(s * count + part) * columns + column] = total;
+        });
+        if (count > 1 && ends_strip(parts.ended + strip, count)) sum_strip<kSums>(strip, 0, count, columns, add_part, store_total);
     }
 }
 
@@ -269,8 +312,8 @@ HPCAI_TILE void softmax_cross_entropy(T* dlogits, const T* logits, const long* l
 }
 
 template <class T>
-HPCAI_TILE void column_sums(float* parts, const T* x, long rows, long columns, long of_part) {
-    sum_columns<1>(&parts, rows, columns, of_part, [&](long i, long at, float (*sums)[kColumns]) {
+HPCAI_TILE void column_sums(float* totals, const T* x, long rows, long columns, Parts parts) {
+    sum_columns<1>(&totals, rows, columns, parts, [&](long i, long at, float (*sums)[kColumns]) {
         float own[kColumns];
         Row<const T>(x, i, columns).get(own, at);
         for (int k = 0; k < kColumns; ++k) sums[0][k] += own[k];
@@ -278,8 +321,8 @@ HPCAI_TILE void column_sums(float* parts, const T* x, long rows, long columns, l
 }
 
 template <class T>
-HPCAI_TILE void multiply_and_sum(T* x, const T* by, float* parts, long rows, long columns, long of_part) {
-    sum_columns<1>(&parts, rows, columns, of_part, [&](long i, long at, float (*sums)[kColumns]) {
+HPCAI_TILE void multiply_and_sum(T* x, const T* by, float* totals, long rows, long columns, Parts parts) {
+    sum_columns<1>(&totals, rows, columns, parts, [&](long i, long at, float (*sums)[kColumns]) {
         float own[kColumns], factors[kColumns];
         const Row<T> row(x, i, columns);
         row.get(own, at), Row<const T>(by, i, columns).get(factors, at);
@@ -289,10 +332,10 @@ HPCAI_TILE void multiply_and_sum(T* x, const T* by, float* parts, long rows, lon
 }
 
 template <class T>
-HPCAI_TILE void layer_norm_gradients(float* of_weight, float* of_bias, const T* dy, const T* x, const float* mean, const float* inverse,
-                                     long rows, long columns, long of_part) {
-    float* const parts[] = {of_weight, of_bias};
-    sum_columns<2>(parts, rows, columns, of_part, [&](long i, long at, float (*sums)[kColumns]) {
+HPCAI_TILE void layer_norm_gradients(float* dweight, float* dbias, const T* dy, const T* x, const float* mean, const float* inverse,
+                                     long rows, long columns, Parts parts) {
+    float* const totals[] = {dweight, dbias};
+    sum_columns<2>(totals, rows, columns, parts, [&](long i, long at, float (*sums)[kColumns]) {
         float own[kColumns], slope[kColumns];
         Row<const T>(x, i, columns).get(own, at), Row<const T>(dy, i, columns).get(slope, at);
         for (int k = 0; k < kColumns; ++k) sums[0][k] += slope[k] * ((own[k] - mean[i]) * inverse[i]), sums[1][k] += slope[k];
@@ -326,17 +369,7 @@ extern "C" __global__ void cross_entropy_totals(double* total, long* correct, co
     });
 }
 
-extern "C" __global__ void __launch_bounds__(256) sum_parts(float* first, float* second, const float* parts, long count, long columns) {
-    float* const totals[] = {first, second};
-    sum_columns<2>(totals, count, columns, count, [&](long i, long at, float (*sums)[kColumns]) {
-        for (int s = 0; s < 2; ++s) {
-            float own[kColumns] = {};
-            if (totals[s]) Row<const float>(parts, s * count + i, columns).get(own, at);
-            for (int k = 0; k < kColumns; ++k) sums[s][k] += own[k];
-        }
-    });
-}
-
+#define PARTS float *partial, unsigned *ended, long of_part
 #define KERNELS(S, T)                                                                                                            \
     extern "C" __global__ void relu_##S(T* out, const T* x, long n) {                                                            \
         map_elements(out, n, Relu{}, x);                                                                                         \
@@ -387,16 +420,16 @@ extern "C" __global__ void __launch_bounds__(256) sum_parts(float* first, float*
         softmax_cross_entropy(dlogits, logits, labels, weights, losses, right, rows, columns, scale);                            \
     }                                                                                                                            \
     extern "C" __global__ void __launch_bounds__(256) column_sums_##S(                                                           \
-        float* parts, const T* x, long rows, long columns, long of_part) {                                                       \
-        column_sums(parts, x, rows, columns, of_part);                                                                           \
+        float* sums, const T* x, long rows, long columns, PARTS) {                                                               \
+        column_sums(sums, x, rows, columns, {partial, ended, of_part});                                                          \
     }                                                                                                                            \
     extern "C" __global__ void __launch_bounds__(256) multiply_and_sum_##S(                                                      \
-        T* x, const T* by, float* parts, long rows, long columns, long of_part) {                                                \
-        multiply_and_sum(x, by, parts, rows, columns, of_part);                                                                  \
+        T* x, const T* by, float* sums, long rows, long columns, PARTS) {                                                        \
+        multiply_and_sum(x, by, sums, rows, columns, {partial, ended, of_part});                                                 \
     }                                                                                                                            \
     extern "C" __global__ void __launch_bounds__(256) layer_norm_gradients_##S(                                                  \
-        float* of_weight, float* of_bias, const T* dy, const T* x, const float* mean, const float* inverse, long rows,           \
-        long columns, long of_part) {                                                                                            \
-        layer_norm_gradients(of_weight, of_bias, dy, x, mean, inverse, rows, columns, of_part);                                  \
+        float* dweight, float* dbias, const T* dy, const T* x, const float* mean, const float* inverse, long rows,               \
+        long columns, PARTS) {                                                                                                   \
+        layer_norm_gradients(dweight, dbias, dy, x, mean, inverse, rows, columns, {partial, ended, of_part});                    \
     }
 HPCAI_EACH_STORAGE(KERNELS)

@@ -89,3 +89,16 @@ def test_more_rows_than_parts_hold_and_more_tokens_than_are_counted(xp, monkeypa
     dy, tokens = normal(301, 5), np.random.default_rng(0).integers(0, 9, 301)
     assert_same(xp, ops.column_sums_into, [normal(5), dy], [0])
     assert_same(xp, ops.embed_gradients_into, [normal(9, 5), None, dy, tokens, 0], [0], exact=True)
+
+
+def test_sums_of_columns_on_two_streams_have_the_bits_of_one_stream(xp):
+    x = xp.asarray(normal(700, 130))
+    expected = ops.column_sums_into(xp.empty(130, np.float32), x).get()
+    streams, results = [xp.cuda.Stream(non_blocking=True) for _ in range(2)], []
+    for stream in streams * 2:
+        with stream:
+            results.append(ops.column_sums_into(xp.empty(130, np.float32), x))
+    for stream in streams:
+        stream.synchronize()
+    for sums in results:
+        np.testing.assert_array_equal(sums.get(), expected)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from hpcai import ops
 from hpcai.core.xp import DTYPES
 from hpcai.ops.gpu import cublas
+from hpcai.ops.products import USE_TF32
 from tests import device as devices
 from tests.cuda.launched import needs_compiler
 
@@ -94,3 +96,53 @@ def test_sizes_beyond_32_bits_are_refused(xp):
     x = xp.asarray(integers("f32", 1, 1))
     with pytest.raises(ValueError, match=r"below 2\*\*31"):
         cublas.gemm(xp.empty((1, 1), np.float32), *(xp.ndarray(shape, np.float32, x.data) for shape in [(1, 2**31), (2**31, 1)]))
+
+
+@devices.only_standin
+@pytest.mark.parametrize(
+    ("factors", "result", "expected"),
+    [
+        ("bf16", "bf16", "a=14 b=14 c=14 compute=68"),
+        ("bf16", "f32", "a=14 b=14 c=0 compute=68"),
+        ("f16", "f16", "a=2 b=2 c=2 compute=68"),
+        ("f32", "f32", "a=0 b=0 c=0 compute=68"),
+        ("f64", "f64", "a=1 b=1 c=1 compute=70"),
+    ],
+)
+def test_a_product_is_one_call_of_cublas_without_copies(xp, factors, result, expected):
+    out = xp.empty((5, 3), DTYPES[result])
+    for layout in LAYOUTS.values():
+        a, b = layout(integers(factors, 5, 4), xp.asarray), layout(integers(factors, 4, 3), xp.asarray)
+        with devices.calls() as calls:
+            ops.matmul_into(out, a, b)
+        assert kinds_of(calls) == [expected]
+
+
+def product_with_calls(xp, dtype):
+    """Return a product with a bias, its exact value, and the calls of cuBLAS."""
+    a, b, bias = integers(dtype, 5, 7), integers(dtype, 3, 7, seed=1), integers(dtype, 3)
+    with devices.calls() as calls:
+        out = ops.matmul_into(xp.empty((5, 3), DTYPES[dtype]), xp.asarray(a), xp.asarray(b).T, xp.asarray(bias))
+    return out.get(), exact(a, b.T) + bias.astype(np.float64), [call.name for call in calls if call.kind == "gemm"]
+
+
+@devices.only_standin
+@pytest.mark.parametrize("dtype", ["bf16", "f32"])
+def test_a_gpu_before_ampere_multiplies_in_f32_in_place_of_bf16_and_tf32(xp, monkeypatch, dtype):
+    devices.pretend_capability(monkeypatch, "75")
+    with ThreadPoolExecutor(1, initializer=USE_TF32.set, initargs=[True]) as thread:  # whose handle is new
+        actual, expected, products = thread.submit(product_with_calls, xp, dtype).result()
+    np.testing.assert_array_equal(actual, expected.astype(DTYPES[dtype]))
+    assert products == ["a=0 b=0 c=0 compute=68"]
+
+
+@devices.only_standin
+def test_the_variable_of_cupy_chooses_tf32_too(xp, monkeypatch):
+    undecided = 0  # cupy then reads the variable again
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("CUPY_TF32", "1")
+            xp._core.set_compute_type(np.float32, undecided)
+            assert product_with_calls(xp, "f32")[2] == ["a=0 b=0 c=0 compute=77"]
+    finally:
+        xp._core.set_compute_type(np.float32, undecided)

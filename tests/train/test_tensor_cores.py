@@ -121,6 +121,7 @@ F16, F16_TO_F32 = "a=2 b=2 c=2 compute=68", "a=2 b=2 c=0 compute=68"
 F32, TF32 = "a=0 b=0 c=0 compute=68", "a=0 b=0 c=0 compute=77"
 
 
+@device.only_standin
 @pytest.mark.parametrize(
     ("flags", "products"),
     [
@@ -136,6 +137,7 @@ def test_the_types_that_cublas_gets_in_a_step(tmp_path, steps, flags, products):
     assert counts(steps[1], "gemm") == products
 
 
+@device.only_standin
 def test_tf32_does_not_reach_the_program_that_calls_fit(tmp_path, cupy):
     x, products = cupy.asarray(np.ones((2, 2), np.float32)), []
 
@@ -150,7 +152,7 @@ def test_tf32_does_not_reach_the_program_that_calls_fit(tmp_path, cupy):
     assert products == [F32, F32]
 
 
-@pytest.mark.xfail(reason="attention and the optimizer still cast")
+@device.only_standin
 def test_a_gpt_has_no_more_kernels_in_bf16_than_in_f32(tmp_path, steps):
     kernels = {}
     for dtype in ("f32", "bf16"):

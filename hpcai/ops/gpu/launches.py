@@ -50,17 +50,9 @@ def launch(like: Array, file: str, name: str, threads: int, *arguments: Any, blo
     array_type = xp.ndarray
     for x in arguments:  # cupy does this for its own kernels, but not for raw ones
         if isinstance(x, array_type) and x.data.device_id != device:
-            _require_peer(xp, device, x.data.device_id)
+            require_reachable(xp, x, device)
     blocks = min(-(-threads // block), _resident(xp, device) * THREADS // block)
     compiled.kernel(xp, device, file, name)((blocks,), (block,), arguments)
-
-
-def _require_peer(xp: Any, device: int, peer: int) -> None:
-    if not enable_peer_access(xp, peer):
-        raise ValueError(
-            f"expected arrays on the current GPU {device} or a peer of it, got one on GPU {peer}; "
-            f"call cupy.cuda.Device({peer}).use() in this thread first"
-        )
 
 
 def require_reachable(xp: Any, x: Any, device: int) -> None:

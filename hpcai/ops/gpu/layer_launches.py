@@ -4,6 +4,7 @@ the references.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -37,6 +38,9 @@ def _floats(*values: float) -> tuple[np.float32, ...]:
 
 
 # rows.cu
+
+STRIP = 128
+"""The columns that a block sums."""
 
 MAX_PARTS = 1024
 """The most partial sums of a column."""
@@ -173,13 +177,13 @@ def _totals(name: str, first: Array, second: Array) -> tuple[Array, Array]:
 
 @f32_kernel
 def column_sums_into(sums: Array, x: Array) -> Array:  # noqa: D103
-    _sum_columns("column_sums", x, sums, None, lambda parts, _: (parts, x))
+    _sum_columns("column_sums", x, [sums], sums, x)
     return sums
 
 
 @f32_kernel
 def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:  # noqa: D103
-    _sum_columns("multiply_and_sum", x, sums, None, lambda parts, _: (x, by, parts))
+    _sum_columns("multiply_and_sum", x, [sums], x, by, sums)
     return x
 
 
@@ -187,31 +191,45 @@ def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:  # noqa: D
 def layer_norm_gradients_into(  # noqa: D103
     dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array
 ) -> None:
-    _sum_columns("layer_norm_gradients", x, dweight, dbias, lambda *parts: (*parts, dy, x, mean, inverse))
+    arrays = dweight, NULL if dbias is None else dbias, dy, x, mean, inverse
+    _sum_columns("layer_norm_gradients", x, [dweight, dbias], *arrays)
 
 
-def _sum_columns(name: str, x: Array, first: Array, second: Array | None, arrays: Callable[..., tuple[Any, ...]]) -> None:
-    """Write one or two sums over the rows of x. A kernel sums parts of the rows, and a second kernel adds the parts.
-
-    arrays(parts of first, parts of second): returns the first kernel's arrays.
-    """
+def _sum_columns(name: str, x: Array, totals: list[Array | None], *arrays: Any) -> None:
+    """Launch a kernel that writes `totals`, sums over the rows of x. arrays: the kernel's first arguments."""
     count, columns = x.shape
-    sums = first, NULL if second is None else second
     if count == 0:
-        first.fill(0)
-        if second is not None:
-            second.fill(0)
+        for total in totals:
+            if total is not None:
+                total.fill(0)
         return
     of_part = max(ROWS_OF_PART, -(-count // MAX_PARTS))
-    parts = -(-count // of_part)
-    threads = THREADS * -(-columns // 128)  # a block takes 128 columns of a part
-    if parts == 1:
-        launch(x, "rows.cu", typed(name, x), threads, *arrays(*sums), count, columns, of_part)
-        return
-    partial = namespace(x).empty((parts if second is None else 2 * parts, columns), np.float32)
-    of_second = NULL if second is None else partial[parts:]
-    launch(x, "rows.cu", typed(name, x), threads * parts, *arrays(partial, of_second), count, columns, of_part)
-    launch(x, "rows.cu", "sum_parts", threads, *sums, partial, parts, columns)
+    parts, strips = -(-count // of_part), -(-columns // STRIP)
+    partial = ended = NULL
+    if parts > 1:
+        xp = namespace(x)
+        partial = xp.ndarray((len(totals), parts, columns), np.float32)
+        ended = _counters.of_stream(xp, strips)
+    launch(x, "rows.cu", typed(name, x), THREADS * strips * parts, *arrays, count, columns, partial, ended, of_part)
+
+
+class _Counters(threading.local):
+    """Counters that kernels leave at 0, which saves a memset for each launch. Streams may overlap, so each has its own."""
+
+    def __init__(self) -> None:
+        self.by_stream: dict[tuple[int, int], Any] = {}
+
+    def of_stream(self, xp: Any, count: int) -> Any:
+        """Return at least `count` counters, u32, for a kernel on the current stream."""
+        device = xp.cuda.get_device_id()
+        key = device, xp.cuda.get_current_stream(device).ptr
+        counters = self.by_stream.get(key)
+        if counters is None or counters.size < count:
+            counters = self.by_stream[key] = xp.zeros(count, np.uint32)
+        return counters
+
+
+_counters = _Counters()
 
 
 # sequence.cu

@@ -6,6 +6,7 @@ Matrices are in column-major order. As in cupy's wrapper, each call runs on cupy
 from __future__ import annotations
 
 import itertools
+import sys
 from typing import NamedTuple
 
 import ml_dtypes
@@ -120,7 +121,7 @@ class _Matrices(NamedTuple):
 def gemmEx(handle, transa, transb, m, n, k, alpha, A, Atype, lda, B, Btype, ldb, beta, C, Ctype, ldc, computeType, algo):
     a = _Matrices(A, Atype, m, k, lda, 0, transa)
     b = _Matrices(B, Btype, k, n, ldb, 0, transb)
-    _multiply(alpha, a, b, beta, _Matrices(C, Ctype, m, n, ldc, 0), 1, computeType)
+    _multiply(handle, alpha, a, b, beta, _Matrices(C, Ctype, m, n, ldc, 0), 1, computeType)
 
 
 def gemmStridedBatchedEx(
@@ -129,10 +130,12 @@ def gemmStridedBatchedEx(
 ):  # fmt: skip
     a = _Matrices(A, Atype, m, k, lda, strideA, transa)
     b = _Matrices(B, Btype, k, n, ldb, strideB, transb)
-    _multiply(alpha, a, b, beta, _Matrices(C, Ctype, m, n, ldc, strideC), batchCount, computeType)
+    _multiply(handle, alpha, a, b, beta, _Matrices(C, Ctype, m, n, ldc, strideC), batchCount, computeType)
 
 
-def _multiply(alpha_at: int, a: _Matrices, b: _Matrices, beta_at: int, c: _Matrices, count: int, compute: int) -> None:
+def _multiply(
+    handle: int, alpha_at: int, a: _Matrices, b: _Matrices, beta_at: int, c: _Matrices, count: int, compute: int
+) -> None:
     """Queue c = alpha a b + beta c. alpha and beta are read now, and c is not read if beta is 0."""
     if compute in (F32, F64, C64, C128):  # cuBLAS still takes a data type in the place of a compute type
         compute = CUBLAS_COMPUTE_32F if compute in (F32, C64) else CUBLAS_COMPUTE_64F
@@ -145,12 +148,22 @@ def _multiply(alpha_at: int, a: _Matrices, b: _Matrices, beta_at: int, c: _Matri
         raise CUBLASError(INVALID_VALUE)
     if a.type != b.type or (a.type, c.type) not in SUPPORTED.get(compute, ()):
         raise CUBLASError(NOT_SUPPORTED)
+    if a.type == BF16 and int(sys.modules["cupy"].cuda.Device().compute_capability) < 80:
+        raise CUBLASError(NOT_SUPPORTED)
+    if any(matrices.address % np.dtype(DTYPES[matrices.type]).itemsize for matrices in (a, b, c)):
+        raise CUBLASError(INVALID_VALUE)
+    rounds_parts = c.type in (F16, BF16) and not getMathMode(handle) & CUBLAS_MATH_DISALLOW_REDUCED_PRECISION_REDUCTION
     dtype = np.float32 if c.type in (F16, BF16) else DTYPES[c.type]
     alpha, beta = (memory.host_bytes(at, np.dtype(dtype).itemsize).view(dtype)[0] for at in (alpha_at, beta_at))
 
     def work() -> None:
         with np.errstate(all="ignore"):
-            result = alpha * (a.values(count, dtype, compute) @ b.values(count, dtype, compute))
+            left, right = a.values(count, dtype, compute), b.values(count, dtype, compute)
+            if rounds_parts:  # cuBLAS may split a sum, and keep its parts in the result's type
+                halves = slice(a.columns // 2), slice(a.columns // 2, None)
+                result = alpha * sum((left[..., k] @ right[:, k]).astype(DTYPES[c.type]).astype(dtype) for k in halves)
+            else:
+                result = alpha * (left @ right)
             if beta != 0:
                 result += beta * c.view(count).astype(dtype)
             c.view(count)[...] = result
