@@ -55,7 +55,7 @@ GPU_TESTS = $(sort $(wildcard tests/cuda/test_*.py) $(shell grep -rlE --include=
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
 
-.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-wheel cupy-test volta-test torch-test torch-versions oracle-test torch-suite big many-hosts fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
+.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-wheel cupy-test volta-test numba-cuda-test torch-test torch-versions oracle-test torch-suite big many-hosts fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train
@@ -124,13 +124,18 @@ compilers: $(VENV)/dev-$(MPI)  ## wheels from several compilers, and the kernels
 cupy-wheel: $(CUPY)  ## only install cupy for the simulated GPU, into build/cupy
 
 cupy-test: export HPCAI_CUPY := required
-cupy-test: $(VENV)/dev-$(MPI) volta-test  ## all cases of all GPU tests, with cupy on the simulated GPU
+cupy-test: $(VENV)/dev-$(MPI) volta-test numba-cuda-test  ## all cases of all GPU tests, with cupy on the simulated GPU
 	HPCAI_SHARE=1 pytest -q -n $(JOBS) --dist worksteal $(GPU_TESTS)
 	for n in 2 4; do HPCAI_SHARE=1 mpirun -n $$n pytest -q $$(grep -l mark.mpi $(GPU_TESTS)) || exit 1; done
 
 volta-test: $(VENV)/dev-$(MPI)  ## the CUDA kernels compiled for V100, by the NVRTC of CUDA 12
 	pip install -q --upgrade --no-deps --target build/nvrtc12 nvidia-cuda-nvrtc-cu12
 	PYTHONPATH=build/nvrtc12 pytest -q tests/cuda/test_nvidia.py -k volta
+
+numba-cuda-test: $(VENV)/dev-$(MPI)  ## the example of a codec in Numba CUDA: compiled by numba-cuda, and run by its simulator
+	pip install -q --upgrade --no-deps --no-compile --target build/numba-cuda 'numba-cuda==0.30.*' 'cuda-bindings==13.5.*' \
+	    'cuda-core==1.3.*' cuda-pathfinder 'nvidia-nvvm==13.0.*' 'nvidia-nvjitlink==13.0.*' 'nvidia-cuda-runtime==13.0.*'
+	HPCAI_SHARE=1 PYTHONPATH=$(abspath build/numba-cuda) pytest -q tests/compress/test_numba_cuda.py
 
 torch-test: $(VENV)/dev-$(MPI)  ## tests of the backend for PyTorch (installs torch)
 	pip install -q --no-compile torch==2.13.0 expecttest transformers accelerate lightning

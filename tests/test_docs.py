@@ -41,6 +41,7 @@ INNER = {
     "nn.models.default_loss",
     "nn.teacher.taught",
     "compress.codec.opened",
+    "reduce.codec_table.reducer_of",
     "nn.external.of_object",
     "nn.fusion.fused",
     "nn.layers.lazy",

@@ -70,8 +70,9 @@ def test_the_example_of_predictions_says_what_the_model_says(tmp_path, monkeypat
 
 def test_all_examples_are_run_and_short():
     names = {path.stem for path in EXAMPLES.glob("*.py")}
-    assert names == {*RUN, "predict"}
-    assert max(len(path.read_text().splitlines()) for path in EXAMPLES.glob("*.py")) <= 30
+    assert names == {*RUN, "predict", "numba_cuda_codec"}  # tests/compress/test_numba_cuda.py runs the last
+    for path in EXAMPLES.glob("*.py"):
+        assert len(path.read_text().splitlines()) <= (90 if path.stem == "numba_cuda_codec" else 30), path.name
 
 
 def test_a_page_that_fails_is_noticed(tmp_path):

@@ -125,15 +125,18 @@ class BucketReducer:
             norms.append(float(np.linalg.norm(x[part.where][chunk])))
         return math.hypot(*norms)
 
-    def bytes_between_nodes(self, layout: NodeLayout) -> float:
-        """Return the bytes that left the busiest node of this layout in the last reduction. Not collective."""
+    def bytes_between_nodes(self, layout: NodeLayout, xp: Any = np) -> float:
+        """Return the bytes that left the busiest node of this layout in the last reduction. Not collective.
+
+        xp: the array library that the codecs take.
+        """
         if not self.cost.count:
             return 0.0
         sent = 0.0
         for part in self.parts:
             n = part.where.stop - part.where.start
             is_exact = n < self.smallest or self.steps <= self.warmup
-            sent += bytes_between_nodes(layout, exact() if is_exact else part.reducer, n)
+            sent += bytes_between_nodes(layout, exact() if is_exact else part.reducer, n, xp)
         return sent
 
     def shared_arrays(self) -> list[Array]:

@@ -33,6 +33,11 @@ def _cheapest(codec: Codec, ranks: int) -> Reducer:
     return by_gather(codec) if ranks <= MAX_GATHERING else by_scatter(codec)
 
 
+def reducer_of(codec: Codec, ranks: int) -> Reducer:
+    """Return the reducer of a user's own codec, without error feedback."""
+    return by_sum(codec) if codec.summable else _cheapest(codec, ranks)
+
+
 @dataclass(frozen=True)
 class _PlainCodec:
     """Makes the reducer of a codec without an argument, with the cheapest collective for the number of ranks.
@@ -136,6 +141,11 @@ WITH_RATIO = {choice.make.name: choice.make.codec for choice in CODECS.values() 
 """Name -> codec(ratio, seed), for the codecs that send a ratio of the elements."""
 
 _BY_BASE = {name.partition(":")[0]: name for name in CODECS}
+
+
+def is_builtin(name: str) -> bool:
+    """Return whether a value of --compress begins with the name of a row."""
+    return name.partition(":")[0] in _BY_BASE
 
 
 def row(name: str) -> Choice:

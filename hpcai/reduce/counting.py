@@ -63,12 +63,13 @@ def node_bytes(sent: Sent, layout: NodeLayout) -> float:
     return sent.nbytes * (layout.size - layout.smallest) / layout.size
 
 
-def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int) -> float:
+def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int, xp: Any = np) -> float:
     """Return the bytes that leave the busiest node when the ranks of `layout` reduce n elements of f32. Nothing is sent.
 
     Args:   layout: which ranks share a node.
             reducer: any reducer, or a name that --compress accepts. For PowerSGD give the reducer, which knows the matrices.
             n: the length of the array.
+            xp: the array library that the reducer is tried with; cupy for a codec that takes only GPU arrays.
     Returns: the bytes of the collectives' arrays, without the headers of messages. An all-reduce of m bytes over N nodes counts
              as 2m(N-1)/N.
     Raises: UsageError (no such name).
@@ -83,7 +84,7 @@ def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int) -> f
     if len(layout.nodes) == 1:
         return 0.0
     ranks = layout.nodes[-1]  # rank 0 would warn of a surplus
-    first_calls = _silent_calls(reducer, n, layout, ranks[0])
+    first_calls = _silent_calls(reducer, n, layout, ranks[0], xp)
     total = sum(node_bytes(call, layout) for call in first_calls if call.level == "all")
     if not any(call.level == "rail" for call in first_calls):
         return total
@@ -93,14 +94,14 @@ def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int) -> f
     calls_by_class = {classes[0]: first_calls}
     for rank, rail_class in zip(ranks, classes, strict=False):
         if rail_class not in calls_by_class:
-            calls_by_class[rail_class] = _silent_calls(reducer, n, layout, rank)
+            calls_by_class[rail_class] = _silent_calls(reducer, n, layout, rank, xp)
         total += sum(node_bytes(call, layout) for call in calls_by_class[rail_class] if call.level == "rail")
     return total
 
 
-def _silent_calls(reducer: Reducer, n: int, layout: NodeLayout, rank: int) -> list[Sent]:
+def _silent_calls(reducer: Reducer, n: int, layout: NodeLayout, rank: int, xp: Any) -> list[Sent]:
     """Return the calls that `rank` makes to reduce n elements. The size of a payload does not depend on the values."""
-    x = np.zeros(n, np.float32)
+    x = xp.zeros(n, np.float32)
     counting = Counting(SilentRank(rank, layout.size, layout))
     reducer.reduce(x, counting, reducer.init(x))
     return counting.calls

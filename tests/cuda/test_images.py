@@ -28,18 +28,22 @@ def garbage(*shape, dtype=F32):
     return np.full(shape, 77, dtype)
 
 
-def on_gpu(xp, operation, arguments, offset):
-    """Return the arguments after a call on the device, where arrays begin `offset` elements behind a multiple of 16 bytes."""
+def on_gpu(xp, operation, arguments, place):
+    """Return the arguments after a call on the device.
+
+    place: arrays "begin" or "end" at a guard page, or lie "unaligned", one element behind a multiple of 16 bytes.
+    """
     moved, memories = list(arguments), {}
-    for i, x in enumerate(arguments):
-        if isinstance(x, np.ndarray):
-            begin = MARGIN + offset * x.itemsize
-            memory = np.full(begin + x.nbytes + MARGIN, MARK, np.uint8)
-            inside = slice(begin, begin + x.nbytes)
-            memory[inside] = x.reshape(-1).view(np.uint8)
-            memories[i] = xp.asarray(memory), inside
-            moved[i] = xp.ndarray(x.shape, x.dtype, memories[i][0].data + begin)
-    operation(*moved)
+    with devices.guarded("begin" if place == "begin" else "end"):
+        for i, x in enumerate(arguments):
+            if isinstance(x, np.ndarray):
+                margin = MARGIN + x.itemsize if place == "unaligned" else 0
+                memory = np.full(x.nbytes + 2 * margin, MARK, np.uint8)
+                inside = slice(margin, margin + x.nbytes)
+                memory[inside] = x.reshape(-1).view(np.uint8)
+                memories[i] = xp.asarray(memory), inside
+                moved[i] = xp.ndarray(x.shape, x.dtype, memories[i][0].data + margin)
+        operation(*moved)
     for i, (memory, inside) in memories.items():
         after = devices.off(memory)
         assert (np.delete(after, inside) == MARK).all(), f"a kernel wrote beside argument {i}"
@@ -54,8 +58,8 @@ def check(xp, operation, *arguments, reference=None, tolerance=0.0):
     """
     expected = [x.astype(F32 if x.itemsize == 2 else x.dtype) if isinstance(x, np.ndarray) else x for x in arguments]
     (reference or operation)(*expected)
-    for offset in (0, 1):
-        for actual, wanted in zip(on_gpu(xp, operation, arguments, offset), expected, strict=True):
+    for place in ("begin", "end", "unaligned"):
+        for actual, wanted in zip(on_gpu(xp, operation, arguments, place), expected, strict=True):
             if not isinstance(actual, np.ndarray):
                 continue
             if not tolerance:
@@ -75,7 +79,7 @@ def test_a_batch_has_the_bits_of_the_cpu(xp, dtype):
 
 
 def test_an_index_outside_the_rows_gives_nan(xp):
-    out, *_ = on_gpu(xp, ops.gather_into, [garbage(3, 8), normal(2, 8), np.array([2, 1, -1]), 1.0, 0.0], 0)
+    out, *_ = on_gpu(xp, ops.gather_into, [garbage(3, 8), normal(2, 8), np.array([2, 1, -1]), 1.0, 0.0], "end")
     assert np.isnan(out).all(1).tolist() == [True, False, True]
 
 
@@ -197,11 +201,11 @@ def test_group_norm_survives_a_large_mean_and_keeps_a_nan_in_its_group(xp):
 def test_the_norm_of_an_image_has_the_same_bits_in_any_batch(xp):
     x, weight = normal(3, 13, 11, 8), normal(8)
 
-    def normalized(x, offset):
+    def normalized(x, place):
         moments = garbage(len(x), 8)
-        return on_gpu(xp, ops.group_norm_into, [x, moments, moments, x, weight, weight, 2], offset)[0]
+        return on_gpu(xp, ops.group_norm_into, [x, moments, moments, x, weight, weight, 2], place)[0]
 
-    np.testing.assert_array_equal(normalized(x[2:], 1), normalized(x, 0)[2:])
+    np.testing.assert_array_equal(normalized(x[2:], "unaligned"), normalized(x, "end")[2:])
 
 
 @HALVES

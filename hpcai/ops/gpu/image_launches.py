@@ -13,6 +13,7 @@ import numpy as np
 
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.gpu import cublas
+from hpcai.ops.gpu.device import address
 from hpcai.ops.gpu.launches import NULL, THREADS, launch, launch_rows, typed
 from hpcai.ops.gpu.layer_launches import f32_kernel, relu_backward_into, relu_into
 from hpcai.ops.reference.images import require_winner
@@ -57,7 +58,7 @@ def gather_into(out: Array, rows: Array, index: Array, scale: float, shift: floa
 def im2col_into(cols: Array, x: Array, kernel: int, pad: int, stride: int, groups: int = 1) -> Array:
     """Launch the operation's kernel, with the widest loads that the channels allow. The groups' matrices follow one another."""
     group_bytes = x.shape[3] // groups * x.itemsize
-    unit = gcd(16, group_bytes, x.data.ptr, cols.data.ptr)
+    unit = gcd(16, group_bytes, address(x), address(cols))
     sizes = map(int, (groups, group_bytes // unit, kernel, pad, stride))
     launch(x, "images.cu", f"im2col_{unit}", cols.nbytes // unit, cols, x, *x.shape[:3], *sizes)
     return cols
@@ -116,7 +117,7 @@ def conv2d_gradients_into(  # noqa: D103
     for group in range(groups):
         cublas.gemm(_columns(dweight, group, groups), fields[group].T, _columns(slopes, group, groups))
     pixels, channels = slopes.shape
-    slabs = _Slabs(1, pixels, channels, max(MIN_PART_PIXELS, _ceil_div(pixels, MAX_BIAS_PARTS)))
+    slabs = _ImageParts(1, pixels, channels, max(MIN_PART_PIXELS, _ceil_div(pixels, MAX_BIAS_PARTS)))
     _add_parts(_pixel_sums(slabs, slopes), dbias)
 
 
@@ -216,7 +217,7 @@ def avg_pool_backward_into(dx: Array, dy: Array, rows: int, columns: int) -> Arr
 # Sums over pixels.
 
 
-class _Slabs(NamedTuple):
+class _ImageParts(NamedTuple):
     """How images are divided among blocks; the fields are arguments of the kernels. of_part: the pixels of a part."""
 
     images: int
@@ -237,16 +238,16 @@ class _Slabs(NamedTuple):
         return namespace(like).empty((sums, self.images, self.parts, self.channels), np.float32)
 
 
-def _slabs_of(x: Array) -> _Slabs:
+def _slabs_of(x: Array) -> _ImageParts:
     """Return parts that do not depend on the number of images, so that an image's result does not either.
 
     Each block of a norm reads the partial sums of all parts of its image. With this size they are an eighth of its own pixels.
     """
     images, height, width, channels = x.shape
-    return _Slabs(images, height * width, channels, max(MIN_PART_PIXELS, 4 * isqrt(height * width)))
+    return _ImageParts(images, height * width, channels, max(MIN_PART_PIXELS, 4 * isqrt(height * width)))
 
 
-def _pixel_sums(slabs: _Slabs, x: Array) -> Array:
+def _pixel_sums(slabs: _ImageParts, x: Array) -> Array:
     parts = slabs.partial_sums(x, 1)
     launch(x, "images.cu", typed("pixel_sums", x), slabs.threads, parts, x, *slabs)
     return parts
@@ -258,7 +259,8 @@ def _add_parts(parts: Array, *outs: Array, divisor: int = 1) -> None:
         for out in outs:
             out.fill(0)
         return
-    first, second = (*outs, NULL)[:2]
+    first = outs[0]
+    second = outs[1] if len(outs) == 2 else NULL
     channels = parts.shape[3]
     rows = first.size // channels
     count = parts.shape[1] * parts.shape[2] // rows
@@ -301,7 +303,7 @@ def group_norm_backward_into(  # noqa: D103
     return dx
 
 
-def _group_slopes(slabs: _Slabs, dy: Array, x: Array, mean: Array, inverse: Array) -> Array:
+def _group_slopes(slabs: _ImageParts, dy: Array, x: Array, mean: Array, inverse: Array) -> Array:
     """Return each part's gradients of weight and bias."""
     parts = slabs.partial_sums(x, 2)
     launch(x, "images.cu", typed("group_slopes", x), slabs.threads, parts, dy, x, mean, inverse, *slabs)

@@ -34,7 +34,7 @@ from hpcai.parallel.pipeline import Stages
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter, divide
 from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.codec_table import WITHOUT_RESIDUAL
+from hpcai.reduce.codec_table import WITHOUT_RESIDUAL, reducer_of
 from hpcai.reduce.named import by_name
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import Setup, Strategy
@@ -42,7 +42,7 @@ from hpcai.strategies.wrappers.mixed import mixed
 from hpcai.strategies.wrappers.orthogonalised import orthogonalised
 from hpcai.strategies.wrappers.pruned import PruningPlan
 from hpcai.strategies.wrappers.tied import tied
-from hpcai.train.builders import class_weights, device, user_objects
+from hpcai.train.builders import class_weights, device, own_codec, user_objects
 from hpcai.train.options import compatibility, own_name, rank_limits
 from hpcai.train.options.options import Options
 
@@ -195,7 +195,10 @@ def _reducer(options: Options, layout: Layout, bucket: slice, ranks: int, copies
     for first, after in zip(starts, [*starts[1:], len(slots)], strict=True):
         begin, end = slots[first].start, slots[after].start if after < len(slots) else bucket.stop
         places = [(slot.start - begin, slot.shape) for slot in slots[first:after]]
-        reducer = by_name(choices[first], ranks, places=places, seed=options.seed, feedback=False)
+        if own_name.is_own_codec(choices[first]):
+            reducer = reducer_of(own_codec.build(choices[first]), ranks)
+        else:
+            reducer = by_name(choices[first], ranks, places=places, seed=options.seed, feedback=False)
         feedback = not options.no_error_feedback and choices[first] not in WITHOUT_RESIDUAL
         parts.append(BucketPart(slice(begin - bucket.start, end - bucket.start), reducer, feedback))
     return BucketReducer(parts, options.compress_smallest, options.compress_warmup_steps)

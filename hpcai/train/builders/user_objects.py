@@ -1,4 +1,4 @@
-"""A user's own models, data and optimizers, given by name (package.module:function or file.py:function) or as Python objects.
+"""A user's own models, data, optimizers and codecs, by name (package.module:function or file.py:function) or as Python objects.
 
 Ranks that are started later receive names only. So they can build a Python object only if it is a function that can be found by
 its name.
@@ -318,6 +318,11 @@ def data(name: str, validation: Validation | None = None, options: DataOptions |
 def built_data(name: str) -> Any:
     """Return the user's data of that name as they are. Raises: UsageError."""
     return _build(f"--data {name}", name, None)
+
+
+def built_codec(name: str) -> Any:
+    """Return the user's codec of that name as it is. Raises: UsageError."""
+    return _build(f"--compress {name}", name, None)
 
 
 def _are_samples(parts: Any) -> bool:

@@ -28,7 +28,7 @@ from hpcai.reduce.reproducible import MAX_CONTRIBUTIONS
 from hpcai.strategies import named as strategies
 from hpcai.train.options import privacy
 from hpcai.train.options.options import FINE_TUNING, SMALL_TABLE, Options, flag
-from hpcai.train.options.own_name import is_own
+from hpcai.train.options.own_name import is_own, is_own_codec
 from hpcai.train.options.readers import known_signals
 
 
@@ -175,7 +175,10 @@ def check(options: Options) -> None:
     """Raise UsageError for options that do not work together, as far as this shows without the mesh."""
     layer_codecs = [codec for _, codec in options.compress_layers]
     for codec in [options.compress] * (options.compress != "auto") + layer_codecs:
-        by_name(codec, 1)
+        if not is_own_codec(codec):
+            by_name(codec, 1)
+    if options.compress == "auto" and (own := next(filter(is_own_codec, layer_codecs), None)):
+        raise UsageError(f"--compress auto times only built-in codecs, but --compress-layers has {own}; name a codec instead")
     if options.robust is not None:
         robust.by_name(options.robust)
     if "reproducible" in layer_codecs:
@@ -252,7 +255,7 @@ def _rules_of_rows(options: Options) -> Iterator[tuple[Requirements, Requirement
     rows = {
         "optimizer": OPTIMIZERS.get(options.optimizer),
         "model": MODELS.get(options.model or ""),
-        "compress": None if options.compress == "auto" else codec_table.row(options.compress),
+        "compress": None if options.compress == "auto" or is_own_codec(options.compress) else codec_table.row(options.compress),
         "strategy": strategies.row(options.strategy),
     }
     return (({name: getattr(options, name)}, row.requires) for name, row in rows.items() if row is not None)

@@ -482,7 +482,9 @@ class Options:
 
     # compression
     compress: str = _compression(
-        "none", f"gradient compression: {', '.join(CHOICES)}, or auto (the codec predicted to be fastest)"
+        "none",
+        f"gradient compression: {', '.join(CHOICES)}, auto (the codec predicted to be fastest), or your own codec as "
+        "file.py:function or package.module:function",
     )
     compress_layers: tuple[tuple[str, str], ...] = _compression(
         (),

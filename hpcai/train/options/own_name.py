@@ -1,4 +1,4 @@
-"""Names of a user's own models, data and optimizers: package.module:function or file.py:function.
+"""Names of a user's own models, data, optimizers and codecs: package.module:function or file.py:function.
 
 An object that has no such name travels in a string subclass whose text is only for display.
 """
@@ -14,6 +14,7 @@ from typing import Any
 
 from hpcai.data import sources
 from hpcai.errors import UsageError
+from hpcai.reduce import codec_table
 
 NAME = re.compile(r"(?P<module>[A-Za-z_][\w.]*|[^:]*\.py):(?P<function>[A-Za-z_]\w*)")
 
@@ -47,6 +48,15 @@ def is_name(name: str) -> bool:
     """
     match = NAME.fullmatch(name)
     return match is not None and sources.find(name) is None
+
+
+def is_own_codec(name: str) -> bool:
+    """Return whether a value of --compress names the user's own codec.
+
+    >>> is_own_codec("my_codec.py:make"), is_own_codec("topk:0.01"), is_own_codec("topk:some")
+    (True, False, False)
+    """
+    return NAME.fullmatch(name) is not None and not codec_table.is_builtin(name)
 
 
 def short_name(name: str) -> str:

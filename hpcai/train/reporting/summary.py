@@ -10,6 +10,7 @@ from typing import Any
 from hpcai.comm.levels import has_two_levels
 from hpcai.core import strict_json
 from hpcai.core.text import counted
+from hpcai.core.xp import namespace
 from hpcai.inference.metrics import MAX_SHOWN, format_amount, format_regression
 from hpcai.reduce.counting import Sent, node_bytes, sent_bytes
 from hpcai.strategies.strategy import find_state
@@ -176,7 +177,7 @@ def compression(replica: Replica) -> dict[str, Any]:
     for where, reducer in zip(state.buckets, state.reducers, strict=True):
         uncompressed = Sent("allreduce", 4 * (where.stop - where.start))
         if by_node:
-            sent = reducer.bytes_between_nodes(dp.layout)
+            sent = reducer.bytes_between_nodes(dp.layout, namespace(replica.params))
             plain = node_bytes(uncompressed, dp.layout)
         else:
             sent = sum(sent_bytes(call, dp.size) for call in reducer.cost.calls)

@@ -27,6 +27,7 @@ from hpcai.train.builders.parts import build_reducers
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility
 from hpcai.train.options.options import Options
+from hpcai.train.options.own_name import is_own_codec
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.setup import memory_check
 from hpcai.train.step import cut_micro_batches
@@ -62,6 +63,8 @@ def resolve(options: Options, dataset: Dataset, comm: Communicator) -> Options:
     if options.compress != "auto":
         return options
     resumed = comm.on_root(lambda: resume.compression(options))
+    if resumed is not None and is_own_codec(resumed):  # a checkpoint must not choose code to run
+        raise UsageError(f"--compress auto: the resumed run had a codec of its own; give --compress {resumed}, or another codec")
     if resumed is not None:
         reason, name = "as in the run that is resumed", resumed
     elif comm.size == 1:

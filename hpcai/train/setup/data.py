@@ -30,7 +30,7 @@ from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.tokens import load_tokenizer
 from hpcai.nn.table import SPARSE
 from hpcai.train import early_stopping
-from hpcai.train.builders import base_model, device, parts, teacher, user_objects
+from hpcai.train.builders import base_model, device, own_codec, parts, teacher, user_objects
 from hpcai.train.checkpoints import resume
 from hpcai.train.checkpoints.identity import TEMPLATE_TIME
 from hpcai.train.options import own_name
@@ -316,7 +316,7 @@ def load_checked(options: Options, comm: Communicator, ranks: int) -> tuple[Opti
 
 
 def _device_for_own_objects(options: Options, dataset: Dataset, ranks: int) -> Literal["cpu", "cuda"]:
-    """Return the device for --device auto where all ranks have GPUs: the CPU if the user's model or optimizer needs it."""
+    """Return the device for --device auto where all ranks have GPUs: the CPU if one of the user's objects needs it."""
     try:
         _check_own_objects(dataclasses.replace(options, device="cuda"), dataset, ranks)
     except UsageError as error:
@@ -390,7 +390,9 @@ def prepare(options: Options, ranks: int, opened: Dataset | None = None) -> Data
 
 
 def _check_own_objects(options: Options, dataset: Dataset, ranks: int) -> None:
-    """Raise UsageError if the user's own model or optimizer does not work with the data, or on the device."""
+    """Raise UsageError if the user's own model, optimizer or codec does not work with the data, or on the device."""
+    for name in filter(own_name.is_own_codec, (options.compress, *(codec for _, codec in options.compress_layers))):
+        own_codec.check(name, device.library_of(options))
     if not own_name.is_own(options.model or "") and not own_name.is_own(options.optimizer):
         return
     model = parts.build_model(options, dataset)
