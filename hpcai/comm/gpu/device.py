@@ -85,7 +85,7 @@ class Device:
             return None, NOT_SHARED
         node_peers, why = peers.attach(node, self.xp)
         if node_peers is not None and not comm.shares_memory and node_peers.segments() is None:  # schedules need them
-            node_peers, why = None, node_peers.refusal
+            return None, node_peers.refusal
         return node_peers, why
 
     def _warn_no_peer_access(self, why: str) -> None:

@@ -27,6 +27,20 @@ pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels a
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 
 
+def run_on_gpus(size, program, *arguments):
+    """Run thread ranks on GPUs of their own, if there are enough: a shared default stream would hide missing waits."""
+    cuda = device.library("cupy").cuda
+
+    def on_own_gpu(comm):
+        with cuda.Device(comm.rank % cuda.runtime.getDeviceCount()):
+            return program(comm, *arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        if not device.REAL:
+            patch.setattr(cuda.machine, "devices", size)
+        return threads.run(size, on_own_gpu)
+
+
 def let_threads_take_gpus(monkeypatch):
     """Let the transport of threads read and write device addresses at once, as a CUDA-aware MPI does."""
     if device.REAL:
@@ -101,7 +115,7 @@ def test_every_collective_has_the_bytes_of_the_cpu(size, per_node, algorithm, wa
             for n, dtype in ((1103, np.float32), (2, np.float32), (907, bfloat16 if "reduce" in kind else np.uint8)):
                 assert_as_on_cpu(comm, kind, n, dtype)
 
-    threads.run(size, program)
+    run_on_gpus(size, program)
 
 
 def test_communicators_whose_ranks_alternate_between_nodes_and_their_levels(way, monkeypatch):
@@ -114,7 +128,7 @@ def test_communicators_whose_ranks_alternate_between_nodes_and_their_levels(way,
             for kind in KINDS:
                 assert_as_on_cpu(part, kind, 301, np.float32)
 
-    threads.run(4, program)
+    run_on_gpus(4, program)
 
 
 @pytest.mark.parametrize("per_node", [2, 3])
@@ -127,7 +141,7 @@ def test_integers_and_complex_numbers_are_reduced_on_the_gpu(per_node, monkeypat
                 assert_as_on_cpu(comm, kind, 41, dtype, op)
 
     monkeypatch.delattr("hpcai.comm.gpu.device._on_host_copy")
-    threads.run(3, program)
+    run_on_gpus(3, program)
 
 
 @pytest.mark.parametrize("per_node", [2, 4])
@@ -152,7 +166,7 @@ def test_two_streams_take_turns_with_the_same_scratch_and_segments(per_node, way
         for x, own in zip(arrays, values, strict=True):
             assert x.get().tobytes() == comm.allreduce(own).tobytes()
 
-    threads.run(4, program)
+    run_on_gpus(4, program)
 
 
 def repeated_calls(comm, n):
@@ -180,7 +194,7 @@ def assert_stays_on_the_gpu(calls):
 
 @only_standin
 def test_on_one_node_a_collective_is_one_kernel_and_the_host_never_waits():
-    for calls in threads.run(4, repeated_calls, 1200):
+    for calls in run_on_gpus(4, repeated_calls, 1200):
         assert {call.kind for call in calls} == {"kernel", "on device"}
         assert sum(call.kind == "kernel" for call in calls) <= 8
 
@@ -188,7 +202,7 @@ def test_on_one_node_a_collective_is_one_kernel_and_the_host_never_waits():
 @only_standin
 def test_without_aware_mpi_copies_are_asynchronous_and_nothing_is_allocated(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
-    for calls in threads.run(2, repeated_calls, 1200):
+    for calls in run_on_gpus(2, repeated_calls, 1200):
         assert {call.kind for call in calls} == {"kernel", "on device", "to host", "to device", "poll"}
 
 
@@ -256,7 +270,7 @@ def test_calls_that_differ_between_nodes_are_refused_and_the_next_call_works(mon
             result = called(comm, kind, xp.asarray(values) if comm.rank % 3 else values.copy())
             assert device.off(result).tobytes() == called(comm, kind, values).tobytes()
 
-    threads.run(4, program)
+    run_on_gpus(4, program)
 
 
 def test_a_rank_that_fails_within_a_schedule_releases_the_others(monkeypatch):
@@ -275,7 +289,7 @@ def test_a_rank_that_fails_within_a_schedule_releases_the_others(monkeypatch):
             raise
 
     with pytest.raises(TypeError, match="not callable"):
-        threads.run(4, program)
+        run_on_gpus(4, program)
     assert sorted(released) == [0, 1, 3]
 
 
@@ -290,4 +304,4 @@ def test_a_chunk_that_would_lose_changes_is_refused(size):
         comm.reduce_scatter(x.T)[...] = 7
         return comm.allgather(x.T).get().tolist()
 
-    assert threads.run(size, program) == [[[7, 7]] * 3] * size
+    assert run_on_gpus(size, program) == [[[7, 7]] * 3] * size
