@@ -41,6 +41,7 @@ LAWS = (
         "tests/cuda/test_layers.py",
         "tests/cuda/test_integers.py",
         "tests/cuda/test_orthonormal.py",
+        "tests/comm/gpu/test_executor.py",
     ),
     *("tests/cuda/test_select.py", "tests/comm/gpu/test_device.py", RANKS, "tests/train/test_device.py"),
 )

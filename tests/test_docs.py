@@ -33,6 +33,7 @@ MAKES = {"Codec", "Layer", "tuple[Layer, ...]", "Loss", "Model", "Optimizer", "R
 
 INNER = {
     "comm.algorithms.table.build",
+    *("comm.algorithms.node_messages.build", "comm.algorithms.node_messages.replace_steps"),
     *("nn.lora.adapted", "nn.lora.numbered_like", "nn.token_rows.with_trained_rows", "nn.packed.packed"),
     "nn.losses.with_sample_weights",
     *(f"nn.grouped.{name}" for name in ("attention", "capped", "gate", "head_norm", "scaled")),
