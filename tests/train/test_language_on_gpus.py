@@ -44,9 +44,13 @@ RUNS = {
 def data(tmp_path, monkeypatch):
     device.library("cupy")
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "t.txt").write_text("to be or not to be " * 20)
-    pairs = ({"prompt": "a" * (1 + i % 3), "completion": "bc"[: 1 + i % 2]} for i in range(24))
-    (tmp_path / "c.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
+    write_data(tmp_path)
+
+
+def write_data(folder, times=1):
+    (folder / "t.txt").write_text("to be or not to be " * 20 * times)
+    pairs = ({"prompt": "a" * (1 + i % 3), "completion": "bc"[: 1 + i % 2]} for i in range(24 * times))
+    (folder / "c.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
 
 
 def trained(ranks, flags, folder):
@@ -63,25 +67,53 @@ def test_parameters_are_those_of_the_cpu(name):
         np.testing.assert_allclose(there[key], array, rtol=0, atol=tolerance, err_msg=key)
 
 
-class _Counted(BaseException):
-    """Ends a run whose kernels did not run."""
-
-
-def calls_of_a_step(monkeypatch, flags):
-    """Return the number of calls of each kind in a run's first step after the one that fills caches."""
+def calls_of_a_step(flags):
+    """Return the number of calls of each kind in a run's third step, when caches are filled. No kernel runs."""
     step, made = loop._step, []
 
     def counted(run):
         with device.calls(dry=True) as calls:
             step(run)
         made.append(Counter(call.kind for call in calls))
-        if len(made) == 2:
-            raise _Counted
 
-    with monkeypatch.context() as patched, pytest.raises(_Counted):
+    with pytest.MonkeyPatch.context() as patched, device.calls(dry=True):
         patched.setattr(loop, "_step", counted)
-        loop.fit(parser.parse(f"{flags} --steps 3 --device cuda --run-dir counted --resume never".split()))
-    return made[-1]
+        trained(1, f"{flags} --device cuda", "counted")
+    return made[2]
+
+
+@device.only_standin
+@pytest.mark.parametrize("dtype", ["f32", "bf16"])
+def test_the_default_llama_takes_at_most_200_kernels_and_windows_and_conversations_add_none(tmp_path, dtype):
+    write_data(tmp_path, 40)
+    default = f"--model llama --batch 8 --dtype {dtype}"
+    plain = calls_of_a_step(f"{default} {TEXT}")
+    print(plain)
+    assert plain["kernel"] + plain["gemm"] <= 200
+    assert calls_of_a_step(f"{default} {TEXT} {architecture(window=50, score_cap=30)}") == plain
+    packed = calls_of_a_step(f"{default} {CHAT}")
+    print(packed)
+    assert packed["kernel"] <= plain["kernel"]
+    assert packed["gemm"] == plain["gemm"]
+
+
+@device.only_standin
+@pytest.mark.parametrize("model", [GPT, VARIANT], ids=["gpt", "llama"])
+def test_conversations_take_no_more_waits_and_copies_than_a_text(model):
+    plain, packed = (calls_of_a_step(f"{model} {data} --context 32") for data in (TEXT, CHAT))
+    print(plain, packed)
+    for kind in ("kernel", "wait", "to host", "to device"):
+        assert packed[kind] <= plain[kind], kind
+
+
+@device.only_standin
+def test_lora_takes_no_more_waits_and_copies_than_full_training(tmp_path):
+    options = write_base(tmp_path)
+    flags = f"--weights {options['weights']} --data {options['data']} --context 32 --batch 2"
+    full, adapted = calls_of_a_step(flags), calls_of_a_step(f"{flags} --lora-rank 2")
+    print(full, adapted)
+    for kind in ("wait", "to host", "to device"):
+        assert adapted[kind] == full[kind], kind
 
 
 def assert_same_run(actual, expected):
