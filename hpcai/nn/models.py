@@ -265,14 +265,16 @@ def forward(
     span: slice = ALL,
     moment: BatchPosition | None = None,
     target: Array | None = None,
+    spans: Array | None = None,
 ) -> Array:
     """Return predictions (b, outputs) for a batch x (b, ...), or the output of the layers in `span` for input x.
 
     The caches get the arrays that backward needs. moment: in training, the position of the batch; None in evaluation. Samples of
     f64 or f32 are converted to the precision of the parameters. target: the batch's; packed windows need it.
+    spans: (b, context, 2), what `ops.spans_into` gives for targets on a GPU, if the caller has it; that saves a kernel.
     """
     x = _as_parameters(x, params)
-    packing = _packing(target) if model.loss.is_packed and target is not None else {}
+    packing = _packing(target, spans) if model.loss.is_packed and target is not None else {}
     indices = range(*span.indices(len(model.layers)))
     fused = fusion.fused(model.layers, caches, indices, x)
     for i in indices:
@@ -282,11 +284,13 @@ def forward(
     return x
 
 
-def _packing(target: Array) -> Cache:
+def _packing(target: Array, spans: Array | None) -> Cache:
     """Return what the layers' caches get to know about packed windows; see packed.py."""
     if namespace(target) is np:
         return {"packing": packing_of(target)}
-    return {"spans": ops.spans_into(layers.buffer((target.size, 2), target, np.int32), target)}
+    if spans is None:
+        spans = ops.spans_into(layers.buffer((target.size, 2), target, np.int32), target)
+    return {"spans": spans.reshape(target.size, 2)}
 
 
 def _as_parameters(x: Array, params: Sequence[Params]) -> Array:

@@ -44,12 +44,13 @@ class GradientSink(Protocol):
 
 class MicroBatch(NamedTuple):
     """A micro-batch. x: samples. target: None to predict without a loss. first: the number of its first sample in
-    the global batch.
+    the global batch. spans: see `models.forward`.
     """
 
     x: Array
     target: Array | None
     first: int
+    spans: Array | None = None
 
 
 class Stages(NamedTuple):
@@ -164,7 +165,7 @@ class _Pass:
         x = micro.x if stage == 0 else self.inbox[ACTIVATIONS].take(stage, action.micro)
         begin = perf_counter()
         moment = None if self.step is None else BatchPosition(self.step, micro.first)
-        y = self._through(slot, span, x, moment, micro.target)
+        y = self._through(slot, span, x, moment, micro)
         if stage == self.count - 1 and self.step is None:
             self.seen(widened(y), micro.target)
         if stage == self.count - 1 and micro.target is not None:
@@ -225,12 +226,12 @@ class _Pass:
             y = namespace(y).ascontiguousarray(y)
             self.sent.append((message.send_bare(self.comm, y, stage % self.comm.size, lane), y))
 
-    def _through(self, slot: _Slot, span: slice, x: Array, moment: BatchPosition | None, target: Array | None) -> Array:
+    def _through(self, slot: _Slot, span: slice, x: Array, moment: BatchPosition | None, micro: MicroBatch) -> Array:
         if self.stages.recompute is None or self.grads is None:
-            return models.forward(self.model, self.params, slot.caches, x, span, moment, target)
+            return models.forward(self.model, self.params, slot.caches, x, span, moment, micro.target, micro.spans)
         for group in _inside(self.stages.recompute, span):
             slot.inputs.append(x)
-            x = models.forward(self.model, self.params, slot.caches, x, group, moment, target)
+            x = models.forward(self.model, self.params, slot.caches, x, group, moment, micro.target, micro.spans)
             for cache in slot.caches[group]:
                 cache.clear()
         return x
@@ -253,7 +254,7 @@ class _Pass:
         moment = None if self.step is None else BatchPosition(self.step, micro.first)
         for group in reversed(_inside(self.stages.recompute, span)):
             further = need_input_grad or group.start > span.start
-            models.forward(self.model, self.params, slot.caches, slot.inputs.pop(), group, moment, micro.target)
+            models.forward(self.model, self.params, slot.caches, slot.inputs.pop(), group, moment, micro.target, micro.spans)
             dy = models.backward(self.model, self.params, grads, slot.caches, dy, self.filled, group, need_input_grad=further)
         return dy
 

@@ -165,12 +165,18 @@ class Role(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """This rank's samples and targets of a step. samples: the number of samples in the global batch."""
+    """This rank's samples and targets of a step. samples: the number of samples in the global batch.
+
+    spans, counted: of packed windows on a GPU, if the host has derived them from the targets: the spans of sequences,
+    (b, context, 2), and the number of targets that the loss counts, (1,) f64. Otherwise kernels derive them.
+    """
 
     step: int
     x: Array
     target: Array
     samples: int
+    spans: Array | None = None
+    counted: Array | None = None
 
 
 class Trainer(Protocol):

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai import ops
 from hpcai.core.xp import Array, namespace
 from hpcai.strategies.strategy import Batch
 
@@ -39,9 +40,10 @@ class _Transfer:
 class DeviceBatches:
     """Gives each step its batch on the device. Host arrays go through pinned memory, on a stream of their own."""
 
-    def __init__(self, xp: Any, take: Take, rows: Array):
-        """rows: a buffer for this rank's samples, in the data's library."""
+    def __init__(self, xp: Any, take: Take, rows: Array, is_packed: bool = False):
+        """rows: a buffer for this rank's samples, in the data's library. is_packed: whether they are packed windows."""
         self._xp, self._take = xp, take
+        self._is_packed = is_packed
         self._rows = [rows, rows if namespace(rows) is np else xp.empty_like(rows)]
         self._stream = xp.cuda.Stream(non_blocking=True)
         self._uploaded = xp.cuda.Event(disable_timing=True)
@@ -53,6 +55,12 @@ class DeviceBatches:
         slot = step % 2
         x, target, samples = self._take(step, self._rows[slot])
         self._next = Batch(step, self._on_device("x", slot, x), self._on_device("target", slot, target), samples)
+        if self._is_packed and namespace(target) is np:
+            spans = ops.spans_into(np.empty((target.size, 2), np.int32), target).reshape(*target.shape, 2)
+            counted = ops.count_targets_into(np.empty(1), target)
+            self._next = self._next._replace(
+                spans=self._on_device("spans", slot, spans), counted=self._on_device("counted", slot, counted)
+            )
 
     def get(self, step: int) -> Batch:
         """Return the batch of a step, for work on the current stream. Step `step - 2` must have been settled."""

@@ -171,15 +171,17 @@ class QueuedSteps:
         self._sums[LOSS] = loss if mesh.tp.rank == 0 else 0.0  # tensor-parallel ranks all have the sum
         if replica.model.loss.is_weighted:
             counts = mesh.tp.rank == 0 and mesh.pp.rank == 0  # all ranks of a model have the same targets
-            self._sums[WEIGHT] = self._weight_of(batch.target) if counts else 0.0
+            self._sums[WEIGHT] = self._weight_of(batch) if counts else 0.0
         return waiting
 
-    def _weight_of(self, target: Array) -> Any:
-        """Return the total weight of these targets as `losses.weights_of` does, but on the device."""
+    def _weight_of(self, batch: Batch) -> Any:
+        """Return the total weight of the batch's targets as `losses.weights_of` does, but on the device."""
+        if batch.counted is not None:
+            return batch.counted[0]
         if (weigh := self._replica.model.loss.weigh) is not None:
-            return weigh(target)
+            return weigh(batch.target)
         assert self._class_weights is not None
-        return self._class_weights[target].sum()
+        return self._class_weights[batch.target].sum()
 
     def _finish(self, step: _Pending, waiting: list[int]) -> None:
         """Queue all of a step that follows backward. It runs on the communicating thread, since MPI needs a host that waits."""

@@ -95,7 +95,9 @@ class TrainingRun:
         self.resized()
         if can_queue(self.options, self.replica):
             self.queued = QueuedSteps(self.options, self.replica, self.progress, self.reporter)
-            self.batches = DeviceBatches(xp, partial(take_batch, self.placed, self.options, self.replica), self.sample_buffer)
+            self.batches = DeviceBatches(
+                xp, partial(take_batch, self.placed, self.options, self.replica), self.sample_buffer, self.placed.is_packed
+            )
 
     @property
     def folder(self) -> Path:

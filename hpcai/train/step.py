@@ -148,7 +148,7 @@ def forward_and_backward(replica: Replica, batch: Batch, scale: float, waiting: 
     eager = reduce_filled if replica.mesh.only_dp else lambda layer: None
     first = sharding.shard_start(batch.samples, *replica.role.portion, shares=replica.shares)
     with np.errstate(all="ignore"):  # a later check reports overflow
-        micros = cut_micro_batches(batch.x, batch.target, first, replica.micro_batches)
+        micros = cut_micro_batches(batch.x, batch.target, first, replica.micro_batches, batch.spans)
         loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, batch.step, eager)
     return loss
 
@@ -186,10 +186,12 @@ def reduce_bucket(replica: Replica, i: int) -> None:
     replica.strategy.filled(replica.state, i)
 
 
-def cut_micro_batches(x: Array, target: Array, first: int, count: int) -> list[MicroBatch]:
+def cut_micro_batches(x: Array, target: Array, first: int, count: int, spans: Array | None = None) -> list[MicroBatch]:
     """Cut a rank's samples into `count` micro-batches; some may be empty. first: the first one's number in the global batch."""
     bounds = [len(x) * i // count for i in range(count + 1)]
-    return [MicroBatch(x[a:b], target[a:b], first + a) for a, b in itertools.pairwise(bounds)]
+    return [
+        MicroBatch(x[a:b], target[a:b], first + a, None if spans is None else spans[a:b]) for a, b in itertools.pairwise(bounds)
+    ]
 
 
 def non_finite_loss(replica: Replica, x: Array, step: int, loss: float) -> NonFiniteError:

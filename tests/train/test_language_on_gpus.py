@@ -36,6 +36,8 @@ RUNS = {
     "conversations": (1, f"{VARIANT} {CHAT} --context 32"),
     "conversations of a gpt": (1, f"{GPT} {CHAT} --context 32 --tied --recompute"),
     "conversations on a mesh": (4, f"{VARIANT} {CHAT} --context 32 --mesh tp=2,pp=2 --micro-batches 2"),
+    "conversations with local SGD": (2, f"{LLAMA} {CHAT} --context 32 --strategy local:2"),
+    "conversations in f64": (1, f"{VARIANT} {CHAT} --context 32 --dtype f64"),
     "conversations in bf16": (1, f"{VARIANT} {CHAT} --context 32 --dtype bf16"),
 }
 
@@ -67,19 +69,24 @@ def test_parameters_are_those_of_the_cpu(name):
         np.testing.assert_allclose(there[key], array, rtol=0, atol=tolerance, err_msg=key)
 
 
+KINDS = "kernel", "gemm", "wait", "to host", "to device"
+UPLOADS_OF_PACKING = Counter({"to device": 2})
+"""The spans of a batch's sequences and the number of its targets."""
+
+
 def calls_of_a_step(flags):
-    """Return the number of calls of each kind in a run's third step, when caches are filled. No kernel runs."""
+    """Return the number of calls of each kind in a run's second step, when caches are filled. No kernel runs."""
     step, made = loop._step, []
 
     def counted(run):
         with device.calls(dry=True) as calls:
             step(run)
-        made.append(Counter(call.kind for call in calls))
+        made.append(Counter(call.kind for call in calls if call.kind in KINDS))
 
     with pytest.MonkeyPatch.context() as patched, device.calls(dry=True):
         patched.setattr(loop, "_step", counted)
         trained(1, f"{flags} --device cuda", "counted")
-    return made[2]
+    return made[1]
 
 
 @device.only_standin
@@ -88,22 +95,16 @@ def test_the_default_llama_takes_at_most_200_kernels_and_windows_and_conversatio
     write_data(tmp_path, 40)
     default = f"--model llama --batch 8 --dtype {dtype}"
     plain = calls_of_a_step(f"{default} {TEXT}")
-    print(plain)
     assert plain["kernel"] + plain["gemm"] <= 200
     assert calls_of_a_step(f"{default} {TEXT} {architecture(window=50, score_cap=30)}") == plain
-    packed = calls_of_a_step(f"{default} {CHAT}")
-    print(packed)
-    assert packed["kernel"] <= plain["kernel"]
-    assert packed["gemm"] == plain["gemm"]
+    assert calls_of_a_step(f"{default} {CHAT}") == plain + UPLOADS_OF_PACKING
 
 
 @device.only_standin
 @pytest.mark.parametrize("model", [GPT, VARIANT], ids=["gpt", "llama"])
-def test_conversations_take_no_more_waits_and_copies_than_a_text(model):
-    plain, packed = (calls_of_a_step(f"{model} {data} --context 32") for data in (TEXT, CHAT))
-    print(plain, packed)
-    for kind in ("kernel", "wait", "to host", "to device"):
-        assert packed[kind] <= plain[kind], kind
+def test_conversations_add_no_kernel_or_wait_for_a_layer_or_a_micro_batch(model):
+    flags = f"{model} --context 32 --recompute --micro-batches 2"
+    assert calls_of_a_step(f"{flags} {CHAT}") == calls_of_a_step(f"{flags} {TEXT}") + UPLOADS_OF_PACKING
 
 
 @device.only_standin
@@ -111,7 +112,6 @@ def test_lora_takes_no_more_waits_and_copies_than_full_training(tmp_path):
     options = write_base(tmp_path)
     flags = f"--weights {options['weights']} --data {options['data']} --context 32 --batch 2"
     full, adapted = calls_of_a_step(flags), calls_of_a_step(f"{flags} --lora-rank 2")
-    print(full, adapted)
     for kind in ("wait", "to host", "to device"):
         assert adapted[kind] == full[kind], kind
 
