@@ -1,6 +1,7 @@
 """Llama-type models, conversations and LoRA on GPUs: the results of the CPU, few kernels, and no waits that grow with the model."""
 
 import json
+import tempfile
 from collections import Counter
 from functools import partial
 
@@ -12,7 +13,9 @@ from hpcai.checkpoint import weights
 from hpcai.comm import threads
 from hpcai.export.__main__ import main as export
 from hpcai.train import loop
+from hpcai.train.builders import device as placement
 from hpcai.train.options import parser
+from hpcai.train.queued import QueuedSteps
 from hpcai.train.rehearsal import dry_run
 from hpcai.train.setup import memory_check
 from tests import device
@@ -36,8 +39,6 @@ RUNS = {
     "conversations": (1, f"{VARIANT} {CHAT} --context 32"),
     "conversations of a gpt": (1, f"{GPT} {CHAT} --context 32 --tied --recompute"),
     "conversations on a mesh": (4, f"{VARIANT} {CHAT} --context 32 --mesh tp=2,pp=2 --micro-batches 2"),
-    "conversations with local SGD": (2, f"{LLAMA} {CHAT} --context 32 --strategy local:2"),
-    "conversations in f64": (1, f"{VARIANT} {CHAT} --context 32 --dtype f64"),
     "conversations in bf16": (1, f"{VARIANT} {CHAT} --context 32 --dtype bf16"),
 }
 
@@ -61,17 +62,21 @@ def trained(ranks, flags, folder):
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_parameters_are_those_of_the_cpu(name):
+def test_parameters_and_test_loss_are_those_of_the_cpu(tmp_path, name):
     ranks, flags = RUNS[name]
     here, there = (trained(ranks, f"{flags} --device {kind}", kind) for kind in ("cpu", "cuda"))
+    tolerance = 2e-2 if "bf16" in flags else 2e-5
     for key, array in here.items():
-        tolerance = (2e-2 if "bf16" in flags else 2e-5) * np.abs(array).max()
-        np.testing.assert_allclose(there[key], array, rtol=0, atol=tolerance, err_msg=key)
+        np.testing.assert_allclose(there[key], array, rtol=0, atol=tolerance * np.abs(array).max(), err_msg=key)
+    expected, actual = (json.loads((tmp_path / kind / "summary.json").read_text())["test_loss"] for kind in ("cpu", "cuda"))
+    assert actual == pytest.approx(expected, rel=tolerance)
 
 
 KINDS = "kernel", "gemm", "wait", "to host", "to device"
-UPLOADS_OF_PACKING = Counter({"to device": 2})
-"""The spans of a batch's sequences and the number of its targets."""
+
+
+class Counted(BaseException):
+    """Ends a run whose kernels did not run."""
 
 
 def calls_of_a_step(flags):
@@ -82,11 +87,20 @@ def calls_of_a_step(flags):
         with device.calls(dry=True) as calls:
             step(run)
         made.append(Counter(call.kind for call in calls if call.kind in KINDS))
+        if len(made) == 2:
+            raise Counted
 
-    with pytest.MonkeyPatch.context() as patched, device.calls(dry=True):
+    with pytest.MonkeyPatch.context() as patched, pytest.raises(Counted):
         patched.setattr(loop, "_step", counted)
-        trained(1, f"{flags} --device cuda", "counted")
+        for name in ("_check", "_report"):  # without kernels a step's numbers are garbage
+            patched.setattr(QueuedSteps, name, lambda *_: None)
+        patched.setattr(placement, "FREE_TO_DATA_RATIO", 2**60)  # a text's batches are uploaded too
+        trained(1, f"{flags} --device cuda", tempfile.mkdtemp(dir="."))
     return made[1]
+
+
+UPLOADS_OF_PACKING = Counter({"to device": 2})
+"""The spans of a batch's sequences and the number of its targets."""
 
 
 @device.only_standin

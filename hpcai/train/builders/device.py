@@ -67,8 +67,11 @@ def library_of(options: Options) -> Any:
 
 
 def to_device(dataset: Dataset, xp: Any) -> Dataset:
-    """Return the data set with its arrays in the library `xp` if they fit on the device; else return it unchanged."""
-    if xp is np or dataset.samples is not None:
+    """Return the data set with its arrays in the library `xp` if they fit on the device; else return it unchanged.
+
+    Packed windows stay on the host, which derives their spans while it prefetches a batch.
+    """
+    if xp is np or dataset.samples is not None or dataset.is_packed:
         return dataset
     arrays: dict[str, Any] = {name: array for name in ARRAYS if (array := getattr(dataset, name)) is not None}
     if FREE_TO_DATA_RATIO * sum(array.nbytes for array in arrays.values()) > device.free_bytes(xp):
