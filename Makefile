@@ -55,7 +55,7 @@ GPU_TESTS = $(sort $(wildcard tests/cuda/test_*.py) $(shell grep -rlE --include=
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
 
-.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-wheel cupy-test volta-test numba-cuda-test torch-test torch-versions oracle-test torch-suite big many-hosts fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
+.PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-wheel cupy-test gpu-histories volta-test numba-cuda-test torch-test torch-versions oracle-test torch-suite big many-hosts fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train
@@ -127,6 +127,10 @@ cupy-test: export HPCAI_CUPY := required
 cupy-test: $(VENV)/dev-$(MPI) volta-test numba-cuda-test  ## all cases of all GPU tests, with cupy on the simulated GPU
 	HPCAI_SHARE=1 pytest -q -n $(JOBS) --dist worksteal $(GPU_TESTS)
 	for n in 2 4; do HPCAI_SHARE=1 mpirun -n $$n pytest -q $$(grep -l mark.mpi $(GPU_TESTS)) || exit 1; done
+
+gpu-histories: $(VENV)/dev-$(MPI)  ## missing waits between streams: 1,000 random histories, 100 on processes, then each wait dropped (SEED)
+	python -m tests.histories --first $(SEED) --count 1000 --plant
+	mpirun -n 4 python -m tests.histories --first $(SEED) --count 100
 
 volta-test: $(VENV)/dev-$(MPI)  ## the CUDA kernels compiled for V100, by the NVRTC of CUDA 12
 	pip install -q --upgrade --no-deps --target build/nvrtc12 nvidia-cuda-nvrtc-cu12
