@@ -1,7 +1,7 @@
 """`make gpu-check`: what hpcai does on this machine's GPU, within 9 minutes: laws, bandwidths, collectives, training.
 
     python -m bench.gpu_check                         # writes bench/results/gpu.md and gpu.json
-    python -m bench.gpu_check --rehearse --to /tmp    # the same on a stand-in for cupy, with small sizes: finds typos, not speeds
+    python -m bench.gpu_check --rehearse --to /tmp    # the same on a simulated GPU, with small sizes: finds typos, not speeds
 
 Each part runs in its own process with a time limit. A part that fails, crashes or times out is reported as a row, and the next
 part runs. The exit code is 1 if a law does not hold or was not tried.
@@ -36,14 +36,16 @@ WHOLE_S = 9 * 60 - 20
 MPIRUN = str(Path(sys.executable).with_name("mpirun"))
 RANKS = "tests/comm/test_gpu_ranks.py"
 LAWS = (
-    *(
-        "tests/ops/gpu/test_device.py",
-        "tests/cuda/test_layers.py",
-        "tests/cuda/test_integers.py",
-        "tests/cuda/test_orthonormal.py",
-        "tests/comm/gpu/test_executor.py",
-    ),
-    *("tests/cuda/test_select.py", "tests/comm/gpu/test_device.py", RANKS, "tests/train/test_device.py"),
+    "tests/ops/gpu/test_device.py",
+    *(f"tests/cuda/test_{name}.py" for name in ("layers", "integers", "orthonormal", "select", "collectives", "products")),
+    "tests/comm/gpu/test_device.py",
+    RANKS,
+    "tests/train/test_device.py",
+)
+LAWS_OF_TRANSFERS = "tests/comm/gpu/test_executor.py", "tests/comm/gpu/test_messages.py", "tests/reduce/test_gpu.py"
+LAWS_OF_MODELS = (
+    *(f"tests/cuda/test_{name}.py" for name in ("16_bits", "images", "language")),
+    *(f"tests/train/test_{name}.py" for name in ("queued", "tensor_cores", "language_on_gpus")),
 )
 MORE_LAWS = "tests/compress/test_codecs.py", "tests/nn/test_layers.py", "tests/reduce", "tests/optim"
 PYTEST = "-m", "pytest", "-q", "--timeout", "100"
@@ -71,6 +73,8 @@ PARTS = (
     Part("laws on 2 processes", (*PYTEST, RANKS), 40, 2, law=True),
     Part("ranks as threads", ("-m", "bench.gpu_parts", "threads"), 40),
     Part("2 processes", ("-m", "bench.gpu_parts", "processes"), 50, 2),
+    Part("laws of transfers", (*PYTEST, "-n", "4", *LAWS_OF_TRANSFERS), 60, law=True),
+    Part("laws of models", (*PYTEST, "-n", "4", *LAWS_OF_MODELS), 90, law=True),
     Part("mlp", ("-m", "bench.gpu_parts", "mlp"), 50),
     Part("gpt", ("-m", "bench.gpu_parts", "gpt"), 80),
     Part("losses", ("-m", "bench.gpu_parts", "training"), 60),
@@ -86,7 +90,7 @@ PARTS = (
 def main() -> int:
     """Run the parts, print the table as it grows, and write it. Returns the exit code."""
     parser = argparse.ArgumentParser(prog="bench.gpu_check", description=__doc__.splitlines()[0])
-    parser.add_argument("--rehearse", action="store_true", help="on the stand-in of tests/standin, in small")
+    parser.add_argument("--rehearse", action="store_true", help="on the simulated GPU of tests/standin, in small")
     parser.add_argument("--only", help="a part's name")
     parser.add_argument("--since", type=float, default=time.time(), help="start of the time budget, in seconds since 1970")
     parser.add_argument("--to", type=Path, default=ROOT / "bench/results", help="the folder of gpu.md and gpu.json")
@@ -169,7 +173,7 @@ def sharing() -> Iterator[dict[str, str]]:
 
 
 def environment(rehearse: bool) -> dict[str, str]:
-    """Return the parts' environment: the installed cupy, or the stand-in in its place, with few of the laws' cases."""
+    """Return the parts' environment: a real GPU, or the simulated one in its place, with few of the laws' cases."""
     kept = {name: value for name, value in os.environ.items() if name != "OPENBLAS_CORETYPE"}
     kept |= {
         "HPCAI_CUPY": "real",
@@ -215,7 +219,7 @@ def write(folder: Path, results: dict[str, list[dict[str, Any]]], spent_s: float
 def machine(rehearse: bool) -> str:
     """Return the GPU, its driver, the processor and versions, in words."""
     query = ["nvidia-smi", "--query-gpu=name,driver_version,memory.total", "--format=csv,noheader"]
-    gpu = "a stand-in for a GPU: times mean nothing"
+    gpu = "a simulated GPU: times mean nothing"
     if not rehearse:
         done = subprocess.run(query, capture_output=True, text=True, check=False) if shutil.which(query[0]) else None
         gpu = "; ".join(done.stdout.strip().splitlines()) if done is not None and done.returncode == 0 else "no nvidia-smi"

@@ -151,6 +151,8 @@ class Call(NamedTuple):
 @contextmanager
 def calls(dry: bool = False) -> Iterator[list[Call]]:
     """Yield a list that holds, after the body, the calls of all threads. dry: count kernels and products, but run none."""
+    if REAL:
+        pytest.skip("a real GPU counts no calls")
     library("cupy")
     recorded: list[Call] = []
     with simulated_calls.recording(only_count=dry) as record:

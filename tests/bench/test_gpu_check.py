@@ -1,4 +1,4 @@
-"""`make gpu-check` in small, on the stand-in for cupy, so that its first run on a GPU finds no typing errors."""
+"""`make gpu-check` in small, on the simulated GPU, so that its first run on a GPU finds no typing errors."""
 
 import json
 import time
@@ -10,10 +10,9 @@ from hpcai.comm import threads
 from hpcai.ops import native
 from tests import device
 from tests.command import needs_mpirun, pretend
-from tests.cuda.launched import needs_compiler
 
 pytestmark = [
-    needs_compiler,
+    device.needs_gpu,
     pytest.mark.usefixtures("clean_environment"),
     pytest.mark.skipif(not native.is_native(), reason="native kernels are not built"),
 ]

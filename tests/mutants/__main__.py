@@ -95,6 +95,9 @@ def copied(to: Path) -> Path:
         if name and (ROOT / name).is_file():
             (to / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy2(ROOT / name, to / name)
+    if (ROOT / "build/cupy").exists():  # else the GPU tests would be skipped
+        (to / "build").mkdir(exist_ok=True)
+        (to / "build/cupy").symlink_to(ROOT / "build/cupy")
     return to
 
 

@@ -139,9 +139,6 @@ def main() -> int:
         copy = copied(folder / "tree")
         if KEPT.exists():
             shutil.copytree(KEPT, copy / KEPT.relative_to(ROOT))  # kernels without faults
-        if (ROOT / "build/cupy").exists():
-            (copy / "build").mkdir(exist_ok=True)
-            (copy / "build/cupy").symlink_to(ROOT / "build/cupy")
         for i, fault in enumerate(chosen, options.first):
             if not options.sure and fault.file not in tried:
                 failure = _failed(copy, fault.file)

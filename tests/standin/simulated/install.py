@@ -46,12 +46,8 @@ def _replace_cuda() -> None:
         real = importlib.import_module(f"cupy_backends.cuda.{package}.{name}")
         tables.replace(real, importlib.import_module(f"{__package__}.{name}"))
 
-    from cuda import pathfinder
     from cupy_backends.cuda import libs
 
-    from . import kernels
-
-    pathfinder.find_nvidia_header_directory = lambda name: str(kernels.INCLUDE)
     for name in ("cublas", "cusolver", "nccl"):
         library = importlib.import_module(f"{__package__}.{name}")
         sys.modules[f"{libs.__name__}.{name}"] = library
@@ -69,6 +65,21 @@ def _complete(cupy: ModuleType) -> None:
     cupy.copies = SimpleNamespace(made=calls.copies)
     cupy.cuda.machine = machine
     _make_room_for_devices(cupy)
+    _show_headers(cupy)
+
+
+def _show_headers(cupy: ModuleType) -> None:
+    """Answer cupy's one search for CUDA's headers. Other libraries in this process, such as numba-cuda, find the real ones."""
+    from cuda import pathfinder
+
+    from . import kernels
+
+    find = pathfinder.find_nvidia_header_directory
+    pathfinder.find_nvidia_header_directory = lambda name: str(kernels.INCLUDE)
+    try:
+        cupy._core.core.assemble_cupy_compiler_options(())
+    finally:
+        pathfinder.find_nvidia_header_directory = find
 
 
 def _make_room_for_devices(cupy: ModuleType) -> None:

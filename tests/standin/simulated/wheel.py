@@ -7,6 +7,8 @@ import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+import numpy as np
+
 from tests.cuda import emulator
 
 VERSION = "14.2"
@@ -29,6 +31,8 @@ def problem() -> str:
         return "the simulated GPU needs Linux"
     if emulator.COMPILER is None:
         return "the simulated GPU needs a C++ compiler; install g++, or name one in $CXX"
+    if np.lib.NumpyVersion(np.__version__) < "2.1.2":
+        return f"cupy needs numpy 2.1.2 or later for bf16, got {np.__version__}; upgrade numpy"
     if folder() is None:
         return f"the simulated GPU needs cupy {VERSION} for this Python; run `make cupy-wheel`"
     return ""
