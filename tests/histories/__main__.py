@@ -37,6 +37,8 @@ def main() -> int:
         return _run_without(options.without[0], [int(seed) for seed in options.without[1:]])
 
     world = hpcai.init() if launch().name else None
+    if world is not None:
+        history.take_gpu(world)
     seeds_by_site = defaultdict(list)
     for seed in range(options.first, options.first + options.count):
         with plants.ignoring(lambda site: False) as sites:

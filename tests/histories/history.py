@@ -27,6 +27,8 @@ from tests.standin.simulated import machine
 TRAINS_EVERY = 10
 """Seeds that are multiples of it train; the others mix calls."""
 
+PROCESSES_PER_NODE = 2
+
 _expected_of_training: dict[Any, Any] = {}
 _free_slots: Any = defaultdict(deque)
 
@@ -45,14 +47,21 @@ def job_of(seed: int, world: Any) -> Job:
     layouts = [(2, 2), (2, 1), (4, 2), (4, 4)]
     if seed % TRAINS_EVERY:
         layouts += [(3, 3), (3, 2), (3, 1)]
-    ranks, ranks_per_node = draw.choice(layouts) if world is None else (world.size, 2)
+    ranks, ranks_per_node = draw.choice(layouts) if world is None else (world.size, PROCESSES_PER_NODE)
     return Job(ranks, ranks_per_node, is_aware=draw.random() < 0.5, has_ipc=draw.random() < 0.75)
+
+
+def take_gpu(world: Any) -> None:
+    """Give this process one of its node's GPUs, for all of its histories."""
+    cupy = device.library("cupy")
+    machine.devices = PROCESSES_PER_NODE
+    cupy.cuda.Device(world.rank % PROCESSES_PER_NODE).use()
 
 
 def check(seed: int, world: Any = None) -> None:
     """Run a history on GPUs and on the CPU. Raises: AssertionError if they differ.
 
-    world: a communicator of processes, 2 on each simulated node; by default the ranks are threads.
+    world: a communicator of processes that have called `take_gpu`; by default the ranks are threads.
     """
     cupy, job = device.library("cupy"), job_of(seed, world)
     flags = "" if seed % TRAINS_EVERY else training.flags_of(seed)
@@ -101,7 +110,8 @@ def _set_up(job: Job, are_threads: bool) -> Iterator[None]:
         elif job.is_aware:
             patch.setenv("STANDIN_FAULTS", "aware")
             patch.setenv("HPCAI_GPU_MPI", "1")
-        patch.setattr(machine, "devices", job.ranks)
+        if are_threads:
+            patch.setattr(machine, "devices", job.ranks)
         patch.setattr(machine, "peer_access", set())
         for name in ("DEVICE_PACING", "STAGED_PACING"):
             patch.setattr(gpu, name, Pacing(segment_bytes=400, depth=2, block_bytes=4000))
@@ -123,8 +133,8 @@ def _shuffled(cupy: Any, seed: int) -> Iterator[None]:
         machine.drain()
         machine.shuffle(0)
         errors, machine.errors[:] = machine.errors[:], []
-        for number in reversed(range(machine.devices)):
-            cupy.cuda.Device(number).use()
-            cupy.get_default_memory_pool().free_all_blocks()
+        for number in range(machine.devices):
+            with cupy.cuda.Device(number):
+                cupy.get_default_memory_pool().free_all_blocks()
         cupy.get_default_pinned_memory_pool().free_all_blocks()
     assert not errors, f"history {seed}: {errors[0]}"
