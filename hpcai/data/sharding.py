@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
@@ -11,7 +12,6 @@ import numpy as np
 from hpcai.core.xp import Array, to_library
 from hpcai.data.node_cache import once_per_node
 from hpcai.ops import random
-from hpcai.ops.gpu import device
 
 
 def steps_per_epoch(n: int, batch: int) -> int:
@@ -30,7 +30,8 @@ def global_batch(n: int, batch: int, seed: int, step: int, xp: Any = np) -> Arra
     xp: the array library of the result; an epoch's order is copied to a device once.
     """
     epoch, position = divmod(step, steps_per_epoch(n, batch))
-    return _cached_order(n, seed, epoch, xp)[position * batch : (position + 1) * batch]
+    permutation = _cached_order(n, seed, epoch) if xp is np else _order_on_device(n, seed, epoch, xp)
+    return permutation[position * batch : (position + 1) * batch]
 
 
 def shard(index: Array, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> Array:
@@ -59,9 +60,7 @@ def phase(context: int, seed: int, epoch: int) -> int:
 
 def order(n: int, seed: int, epoch: int, xp: Any = np) -> Array:
     """Return the order of the samples in an epoch: (n,) i64. Cost: 17 to 50 ns and 8 bytes a sample, once a node."""
-    permutation = to_library(shuffled(n, seed, epoch), xp)
-    device.synchronize(permutation)  # ranks that are threads share it, and their streams do not wait for each other
-    return permutation
+    return to_library(shuffled(n, seed, epoch), xp)
 
 
 def shuffled(n: int, seed: int, stream: int) -> Array:
@@ -74,3 +73,16 @@ def _permutation(n: int, seed: int, stream: int) -> Array:
 
 
 _cached_order = lru_cache(maxsize=2)(order)
+
+_on_device = threading.local()
+"""This thread's last order on a GPU. Ranks that are threads may use different devices and streams, so they share none."""
+
+
+def _order_on_device(n: int, seed: int, epoch: int, xp: Any) -> Array:
+    key = n, seed, epoch, xp.cuda.get_device_id(), xp.cuda.get_current_stream().ptr
+    if getattr(_on_device, "key", None) != key:
+        _on_device.key = _on_device.order = None  # the next order takes the memory of the last
+        _on_device.order = order(n, seed, epoch, xp)
+        _on_device.key = key
+    permutation: Array = _on_device.order
+    return permutation

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
+from hpcai.comm.gpu import memory
 from hpcai.core.xp import Array, namespace
 from hpcai.strategies.strategy import Batch
 
@@ -31,8 +32,7 @@ class _Transfer:
     def upload(self, x: Array) -> Array:
         """Start to copy a host array on the stream, and return its place on the device."""
         np.frombuffer(self._pinned, x.dtype, x.size).reshape(x.shape)[...] = x
-        runtime = self._xp.cuda.runtime
-        runtime.memcpyAsync(self._device.ptr, self._pinned.ptr, x.nbytes, runtime.memcpyHostToDevice, self._stream.ptr)
+        memory.copy(self._xp, self._device.ptr, self._pinned.ptr, x.nbytes, self._stream)
         uploaded: Array = self._xp.ndarray(x.shape, x.dtype, self._device)
         return uploaded
 

@@ -1,7 +1,7 @@
 """Steps that keep a GPU busy: the host queues a whole step, and learns its loss and norm during the next one.
 
-    computing thread      forward, backward  |  settle the step before  |  take the next batch
-    communicating thread       full buckets                             |  votes, last buckets, sums, decision, update, publish
+    computing thread      forward, backward | wait for the step before | report it, take the next batch
+    communicating thread       full buckets |                          | votes, last buckets, sums, decision, update, publish
 
 The GPU decides a step: it computes the update's scale from the sums, and skips the update if the loss or the norm is not finite
 (see `DeviceScale`). The host *settles* the step later: it reads the two numbers, and then reports the step or raises its error.
@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm.gpu import streams
+from hpcai.comm.gpu import memory, streams
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.errors import NonFiniteError
 from hpcai.ops.gpu import update_launches
@@ -118,13 +118,13 @@ class QueuedSteps:
         step.events.began.record()
         try:
             loss_scale = self._loss_scale()
-            waiting = self._compute(batch)
-            self.settle()
+            waiting = self._compute(step)
+            before = self._await_pending()
             if self._loss_scale() != loss_scale:  # rare: after an overflow of f16, or a long time without one
-                carrier.wait()
-                waiting = self._compute(batch)
-            step.events.computed.record()
+                waiting = self._compute(step)
             carrier.start(self._finish, step, waiting)
+            if before is not None:
+                self._report(*before)
             meanwhile()
             carrier.wait()
         except BaseException as error:
@@ -139,32 +139,39 @@ class QueuedSteps:
 
         Raises: NonFiniteError, on all ranks, if its loss or gradient was not finite.
         """
+        if (ended := self._await_pending()) is not None:
+            self._report(*ended)
+
+    def settle_alone(self) -> None:
+        """Report the pending step if it succeeded, before this rank ends with another error. Not collective."""
+        step, self._pending = self._pending, None
+        if step is not None and self._replica.carrier.idle():
+            with contextlib.suppress(Exception):  # the other error says more
+                report = self._read(step)
+                if math.isfinite(report.loss_sum) and math.isfinite(report.grad_norm):
+                    self._report(step, report)
+
+    def _await_pending(self) -> tuple[_Pending, StepReport] | None:
+        """Wait for the pending step, check it, and return it with its report. The wait uses the transport, so the communicating
+        thread must be idle.
+        """
         step, self._pending = self._pending, None
         if step is None:
-            return
+            return None
         report = self._read(step)
         try:
             self._check(step.batch, report)
         except NonFiniteError:
             self._progress.step = step.batch.step
             raise
-        self._report(step, report)
-
-    def settle_alone(self) -> None:
-        """Report the pending step if it succeeded, before this rank ends with another error. Not collective."""
-        step, self._pending = self._pending, None
-        if step is not None:
-            with contextlib.suppress(Exception):  # the other error says more
-                report = self._read(step)
-                if math.isfinite(report.loss_sum) and math.isfinite(report.grad_norm):
-                    self._report(step, report)
+        return step, report
 
     def _loss_scale(self) -> float:
         return 1.0 if self._mixed is None else self._mixed.scale
 
-    def _compute(self, batch: Batch) -> list[int]:
-        """Queue forward and backward, and this rank's part of the sums. Return the buckets that are not yet being reduced."""
-        replica, mesh = self._replica, self._replica.mesh
+    def _compute(self, step: _Pending) -> list[int]:
+        """Queue forward, backward, the reduction of full buckets, and this rank's part of the sums. Return the other buckets."""
+        replica, mesh, batch = self._replica, self._replica.mesh, step.batch
         _, scale = steps.targets_and_scale(replica, batch.target, batch.samples, batch.step)
         waiting = [] if self._norm_narrows else list(range(len(replica.buckets)))
         loss = steps.forward_and_backward(replica, batch, scale, waiting)
@@ -172,6 +179,8 @@ class QueuedSteps:
         if replica.model.loss.is_weighted:
             counts = mesh.tp.rank == 0 and mesh.pp.rank == 0  # all ranks of a model have the same targets
             self._sums[WEIGHT] = self._weight_of(batch) if counts else 0.0
+        step.events.computed.record()
+        replica.carrier.wait()
         return waiting
 
     def _weight_of(self, batch: Batch) -> Any:
@@ -225,9 +234,7 @@ class QueuedSteps:
             loss_scale=self._loss_scale(),
             limit=self._base.setup.clip,
         )
-        runtime, stream = self._xp.cuda.runtime, self._xp.cuda.get_current_stream()
-        source, nbytes = self._decision.data.ptr, self._decision.nbytes
-        runtime.memcpyAsync(self._pinned.ptr, source, nbytes, runtime.memcpyDeviceToHost, stream.ptr)
+        memory.copy(self._xp, self._pinned.ptr, self._decision.data.ptr, self._decision.nbytes)
 
     def _read(self, step: _Pending) -> StepReport:
         """Wait until the GPU has ended a step, and return its report."""
@@ -243,10 +250,8 @@ class QueuedSteps:
     def _check(self, batch: Batch, report: StepReport) -> None:
         """Adapt the scale of the loss, and raise the error that `train_step` would have raised. Collective if it raises."""
         replica = self._replica
-        loss_is_finite, norm_is_finite = math.isfinite(report.loss_sum), math.isfinite(report.grad_norm)
-        if not (loss_is_finite and norm_is_finite):
-            replica.carrier.wait()
-        if not loss_is_finite:
+        norm_is_finite = math.isfinite(report.grad_norm)
+        if not math.isfinite(report.loss_sum):
             raise steps.non_finite_loss(replica, batch.x, batch.step, report.loss_sum)
         if not norm_is_finite and not skips_overflow(replica.state):
             # The next step may have overwritten the gradient, which names the parameter.

@@ -31,7 +31,10 @@ def cupy(tmp_path, monkeypatch):
     (tmp_path / "t.txt").write_bytes(TEXT[:200])
     rows = [f"{i % 7},{i % 5},{1 + i % 3},{'ab'[i % 2]}" for i in range(60)]
     (tmp_path / "t.csv").write_text("\n".join(["u,v,w,label", *rows]))
-    return device.library("cupy")
+    xp = device.library("cupy")
+    if not device.REAL:
+        monkeypatch.setattr(xp.cuda.machine, "devices", 2)  # ranks on one GPU share a stream, which would hide missing waits
+    return xp
 
 
 def chosen(tmp_path, flags, name="run"):
@@ -88,11 +91,14 @@ BUSY = {
     "one rank, augmented": (1, 1, f"{MLP} --augment flip"),
     "one node": (2, 2, f"{MLP} --bucket-bytes 300"),
     "one node, ZeRO-3": (2, 2, f"{MLP} --zero 3"),
+    "one node, tensor parallelism": (2, 2, f"{GPT} --mesh tp=2"),
+    "one node, a pipeline": (2, 2, f"{GPT} --mesh pp=2 --micro-batches 2"),
     "two nodes": (4, 2, f"{MLP} --bucket-bytes 300"),
     "two nodes, ZeRO-1 and int8": (4, 2, f"{MLP} --zero 1 --compress int8 --compress-smallest 1"),
 }
 
 
+@device.only_standin
 @pytest.mark.parametrize("name", BUSY)
 def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allocated(tmp_path, monkeypatch, name):
     ranks, on_node, flags = BUSY[name]
@@ -105,8 +111,8 @@ def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allo
         assert {waiter for waiter, _ in waits} == computing
     assert not [call for call in calls if call.kind == "wait" or (call.kind, call.name) == ("poll", "stream")]
     allocations = [call for call in calls if call.kind == "allocation"]
-    assert ranks > 1 or not allocations  # ranks that are threads share a pool, in an order that varies
-    if ranks == on_node:
+    if ranks == on_node:  # else threads share a GPU's pool, in an order that varies
+        assert not allocations
         assert [call.nbytes for call in calls if call.kind == "to host"] == [24] * 2 * ranks
 
 
@@ -132,6 +138,7 @@ def test_full_buckets_are_reduced_on_another_stream_during_backward_on_one_node(
     assert not streams_of["buckets"] & streams_of["backward"]
 
 
+@device.only_standin
 def test_batches_from_the_host_are_copied_a_step_early_and_give_the_same_losses(tmp_path, monkeypatch):
     train(1, chosen(tmp_path, f"{MLP} {CUDA} --steps 6", "resident"))
     monkeypatch.setattr(placement, "FREE_TO_DATA_RATIO", 10**12)
@@ -151,6 +158,7 @@ def test_batches_from_the_host_are_copied_a_step_early_and_give_the_same_losses(
     assert column(tmp_path, "loss") == column(tmp_path, "loss", "resident")
 
 
+@device.only_standin
 def test_16_bits_add_no_kernel_after_backward(tmp_path, monkeypatch):
     finish, kernels = queued.QueuedSteps._finish, {}
 

@@ -424,7 +424,9 @@ class Options:
         "every rank has a GPU and no other option needs the CPU",
     )
     overlap: Literal["auto", "always", "never"] = _parallelism(
-        "auto", "reduce gradients on a thread while backward computes the next ones (auto: between nodes, if that can save time)"
+        "auto",
+        "reduce gradients on a thread while backward computes the next ones (auto: on GPUs; on CPUs between nodes, if that can "
+        "save time)",
     )
     bucket_bytes: int | None = _parallelism(
         None,
