@@ -9,8 +9,9 @@ fit, all ranks compute the step again.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from time import perf_counter
+from typing import Any
 
 import numpy as np
 
@@ -21,6 +22,7 @@ from hpcai.nn import models
 from hpcai.nn.losses import weights_of
 from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import integers
+from hpcai.ops.gpu import payload_launches
 from hpcai.reduce import reproducible
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import ReproducibleState
@@ -89,8 +91,42 @@ def _pass(
 
     A grain's gradients that reach the limit are not added; the step is then computed again, and only the magnitude counts.
     """
-    grads = replica.buffers.grads
-    sums, losses, largest = namespace(grads).zeros(grads.size, np.int64), list[float](), 0.0
+    grads, xp = replica.buffers.grads, namespace(replica.buffers.grads)
+    sums = xp.zeros(grads.size, np.int64)
+    if xp is not np:
+        return sums, *_add_on_device(sums, grads, _grain_losses(replica, x, target, scale, moment), unit)
+    losses, largest = list[float](), 0.0
+    for loss in _grain_losses(replica, x, target, scale, moment):
+        size = reproducible.largest_magnitude(grads)
+        losses.append(float(loss))
+        largest = size if math.isnan(size) else max(largest, size)
+        if math.isnan(largest):
+            break
+        if largest < limit:
+            integers.add_fixed_into(sums, grads, unit)
+    return sums, losses, largest
+
+
+def _add_on_device(sums: Array, grads: Array, grain_losses: Iterator[Any], unit: int) -> tuple[list[float], float]:
+    """Add every grain's gradients to `sums`; return the losses and the largest magnitude. The host waits only in the end.
+
+    Gradients that reach the limit spoil the sums, which the caller then drops.
+    """
+    xp = namespace(sums)
+    losses, largest = [], xp.zeros(1, np.float64)
+    for loss in grain_losses:
+        losses.append(loss)
+        payload_launches.raise_to_largest_magnitude(largest, grads)
+        integers.add_fixed_into(sums, grads, unit)
+    numbers = xp.empty(len(losses) + 1, np.float64)
+    for i, number in enumerate([*losses, largest[0]]):
+        numbers[i] = number
+    *own_losses, magnitude = numbers.tolist()
+    return own_losses, magnitude
+
+
+def _grain_losses(replica: Replica, x: Array, target: Array, scale: float, moment: BatchPosition) -> Iterator[Any]:
+    """Run forward and backward on one grain at a time, and yield its loss. The replica then has the grain's gradients."""
     caches = models.caches(replica.model)
     for start in range(0, len(x), replica.grain):
         samples = slice(start, start + replica.grain)
@@ -101,11 +137,4 @@ def _pass(
             loss, _ = replica.model.loss.in_training(dy, y, x[samples], target[samples], scale)
             replica.gradients.begin()
             models.backward(replica.model, replica.weights, replica.gradients, caches, dy, replica.gradients.filled)
-        size = reproducible.largest_magnitude(replica.buffers.grads)
-        losses.append(float(loss))
-        largest = size if math.isnan(size) else max(largest, size)
-        if math.isnan(largest):
-            break
-        if largest < limit:
-            integers.add_fixed_into(sums, replica.buffers.grads, unit)
-    return sums, losses, largest
+        yield loss

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm.background import Deferred
 from hpcai.comm.gpu import memory, streams
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.errors import NonFiniteError
@@ -123,6 +124,8 @@ class QueuedSteps:
             if self._loss_scale() != loss_scale:  # rare: after an overflow of f16, or a long time without one
                 waiting = self._compute(step)
             carrier.start(self._finish, step, waiting)
+            if isinstance(carrier, Deferred):  # without a thread, the GPU gets its work first
+                carrier.wait()
             if before is not None:
                 self._report(*before)
             meanwhile()

@@ -2,6 +2,7 @@
 
 import json
 import threading
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,7 +15,7 @@ from hpcai.strategies.wrappers import mixed
 from hpcai.train import loop, prefetch, queued, signals
 from hpcai.train import step as steps
 from hpcai.train.builders import device as placement
-from tests import device
+from tests import command, device
 from tests.train.golden import TEXT
 from tests.train.test_loop import final, options, train
 
@@ -23,6 +24,7 @@ pytestmark = [pytest.mark.usefixtures("clean_environment"), pytest.mark.slow]
 MLP = "--model mlp --hidden 8 --batch 16"
 GPT = "--data text:t.txt --layers 1 --width 8 --heads 2 --context 4 --batch 4"
 CUDA = "--device cuda"
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(autouse=True)
@@ -114,6 +116,25 @@ def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allo
     if ranks == on_node:  # else threads share a GPU's pool, in an order that varies
         assert not allocations
         assert [call.nbytes for call in calls if call.kind == "to host"] == [24] * 2 * ranks
+
+
+@device.only_standin
+@command.needs_mpirun
+@pytest.mark.parametrize("aware", [True, False])
+def test_processes_on_two_nodes_wait_once_and_allocate_nothing(tmp_path, aware):
+    flags = f"{MLP} --zero 1 --bucket-bytes 300 --clip-norm 0.1 --steps 6"
+    mpi = {"HPCAI_GPU_MPI": "1", "STANDIN_FAULTS": "aware"} if aware else {"HPCAI_GPU_MPI": "0"}
+    arguments = [*f"{flags} {CUDA}".split(), "--run-dir", tmp_path / "run"]
+    program = ("-m", "tests.train.counted_steps")
+    code, _, errors = command.run(4, *arguments, program=program, HPCAI_RANKS_PER_NODE="2", PYTHONPATH=str(ROOT), **mpi)
+    assert code == 0, errors
+    for rank in range(4):
+        counts = json.loads((tmp_path / "run" / f"calls.{rank}.json").read_text())
+        assert counts["own_waits"] == [["step 3"], ["step 4"]]
+        assert not [(kind, name) for kind, name, _ in counts["calls"] if kind in ("wait", "allocation") or name == "stream"]
+        assert not aware or [nbytes for kind, _, nbytes in counts["calls"] if kind == "to host"] == [24, 24]
+    train(1, chosen(tmp_path, flags, "cpu"))
+    np.testing.assert_allclose(column(tmp_path, "loss"), column(tmp_path, "loss", "cpu"), rtol=1e-5)
 
 
 def test_full_buckets_are_reduced_on_another_stream_during_backward_on_one_node(tmp_path, monkeypatch, cupy):
