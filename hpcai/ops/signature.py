@@ -7,8 +7,9 @@ A call is checked once, against the operation's declaration, and kernels trust t
 
 An array is declared by its dtypes and dims. A dim is a name, which means the same size wherever it occurs, or an expression of
 names and scalars; `*` is any shape, the same for all arrays declared so. A capital letter is one of several dtypes (see
-shapes.py), the same wherever it occurs. `<n`: every value is at least 0 and below n. Arrays must be aligned and contiguous. An
-output must be writable and must not overlap other arrays. Annotations declare scalars and arguments that may be None.
+shapes.py), the same wherever it occurs; S may have 16 bits on a GPU. `<n`: every value is at least 0 and below n. Arrays must be
+aligned and contiguous. An output must be writable and must not overlap other arrays. Annotations declare scalars and arguments
+that may be None.
 
 All arrays of a call may be on one GPU instead. They get the same checks, except for the values of indices, since reading these
 would wait for the device. gpu/dispatch.py then chooses the function that runs the call.

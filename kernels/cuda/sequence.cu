@@ -2,6 +2,8 @@
 // or f16: the type of activations, their gradients and tables. Arithmetic and the tables' gradients are f32.
 //
 //   embed_S(y, const long* tokens, table, positions, rows, columns, long first, long entries, long context, const int* spans)
+//   windows_U(long* x, long* target, const U* text, const long* index, long length, rows, long context, long phase)
+//       U is u8, u16 or u32; a token beyond the text is -1
 //   sort_tokens(long* order, long* sorted, const long* tokens, long count)      order: the positions of the sorted tokens
 //   starts(long* begin, const long* sorted, long count, long first, long entries)      where each entry's tokens begin among sorted ones
 //   embed_gradients_S(dtable, dy, const long* order, const long* begin, entries, columns)
@@ -80,9 +82,27 @@ HPCAI_TILE void dropout(T* y, const T* x, long n, unsigned long key, unsigned lo
     }
 }
 
+template <class Token>
+HPCAI_TILE void windows(long* x, long* target, const Token* text, const long* index, long length, long rows, long context, long phase) {
+    for (long i = long(blockIdx.x) * blockDim.x + threadIdx.x; i < rows * context; i += long(gridDim.x) * blockDim.x) {
+        const long at = phase + index[i / context] * context + i % context;
+        x[i] = within(at, length) ? long(text[at]) : -1;
+        target[i] = within(at + 1, length) ? long(text[at + 1]) : -1;
+    }
+}
+
 }  // namespace hpcai
 
 using namespace hpcai;
+
+#define WINDOWS(U, Token)                                                                                                        \
+    extern "C" __global__ void windows_##U(                                                                                      \
+        long* x, long* target, const Token* text, const long* index, long length, long rows, long context, long phase) {         \
+        windows(x, target, text, index, length, rows, context, phase);                                                           \
+    }
+WINDOWS(u8, std::uint8_t)
+WINDOWS(u16, std::uint16_t)
+WINDOWS(u32, std::uint32_t)
 
 // A stable sort in one launch: each token counts those that go before it. Cost: count^2 comparisons.
 extern "C" __global__ void sort_tokens(long* order, long* sorted, const long* tokens, long count) {

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai import ops
+from hpcai.data.dataset import windows
 from hpcai.ops.gpu import launches
 from tests.cuda.launched import assert_same, needs_compiler, on_device
 
@@ -90,3 +91,10 @@ def test_embeddings_and_dropout_have_the_same_bits(xp, shape):
         written = [0] if places is None else [0, 1]
         assert_same(xp, ops.embed_gradients_into, [table, places, y, tokens, 3], written, exact=True)
     assert_same(xp, ops.dropout_into, [y * 0, y, 2**63 + 5, 2**40 + 3, 0.3], [0], exact=True)
+
+
+@pytest.mark.parametrize("dtype", [np.uint8, np.uint16, np.uint32])
+def test_windows_of_a_text(xp, dtype):
+    text = np.random.default_rng(3).integers(0, np.iinfo(dtype).max, 704, dtype)
+    for index in (np.arange(100)[::-1].copy(), np.arange(0)):
+        assert_same(xp, windows, [text, index, 7, 3], [], exact=True)

@@ -46,6 +46,15 @@ def test_losses_follow_those_of_the_cpu(tmp_path, name, dtype):
         np.testing.assert_allclose(on_gpu[:, column], on_cpu[:, column], rtol=tolerance)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [GPT, MLP])
+def test_losses_in_bf16_still_follow_after_100_steps(tmp_path, flags):
+    flags = f"{flags} --dtype bf16 --steps 100"
+    on_cpu, on_gpu = (np.array(run(tmp_path, flags, 1, where, "--device", where)) for where in ("cpu", "cuda"))
+    np.testing.assert_allclose(on_gpu[:, 0], on_cpu[:, 0], rtol=2e-3)
+    np.testing.assert_allclose(on_gpu[:, 1], on_cpu[:, 1], rtol=3e-2)
+
+
 def test_a_run_in_bf16_resumes_on_a_gpu_and_back_on_the_cpu(tmp_path):
     flags = f"{MLP} --dtype bf16 --optimizer momentum --resume auto"
     run(tmp_path, flags, 1, "whole", "--steps", "6")
@@ -156,6 +165,6 @@ def test_tf32_does_not_reach_the_program_that_calls_fit(tmp_path, cupy):
 def test_a_gpt_has_no_more_kernels_in_bf16_than_in_f32(tmp_path, steps):
     kernels = {}
     for dtype in ("f32", "bf16"):
-        run(tmp_path, f"{GPT} --layers 2 --batch 32 --dropout 0.1", 1, dtype, "--device", "cuda", "--dtype", dtype)
+        run(tmp_path, f"{GPT} --layers 2 --dropout 0.1", 1, dtype, "--device", "cuda", "--dtype", dtype)
         kernels[dtype] = counts(steps[-2], "kernel")
     assert kernels["bf16"].total() <= kernels["f32"].total()

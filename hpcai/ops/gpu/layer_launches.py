@@ -238,6 +238,16 @@ MAX_COUNTED_TOKENS = 1 << 16
 """The most tokens that sort_tokens takes; its cost is quadratic."""
 
 
+@kernel
+def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple[Array, Array]:
+    """Launch the kernel of data.dataset.windows."""
+    xp, shape = namespace(content), (len(index), int(context))
+    x, target = xp.empty(shape, np.int64), xp.empty(shape, np.int64)
+    name = f"windows_u{8 * content.itemsize}"
+    launch(x, "sequence.cu", name, x.size, x, target, content, index, content.size, *shape, int(phase))
+    return x, target
+
+
 @f32_kernel
 def embed_into(y: Array, tokens: Array, table: Array, first: int, positions: Array | None, spans: Array | None) -> Array:  # noqa: D103
     position_table, context = (NULL, 1) if positions is None else (positions, len(positions))

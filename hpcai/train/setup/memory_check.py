@@ -145,11 +145,12 @@ def _bytes_by_use(options: Options, elements: int, largest: int, axes: meshes.Si
     computed_size = 4 if half else stored_size
     state_shard, gradient_shard, parameter_shard = (local / dp if zero >= stage else local for stage in (1, 2, 3))
     has_residuals = options.compress not in ("none", "auto", "reproducible") and not options.no_error_feedback
+    widens_parameters = zero < 3 and options.device == "cpu"
     by_use = {
         "parameters": parameter_shard * stored_size,
         "gradients": gradient_shard * (stored_size if zero < 2 else computed_size),
         "optimizer": state_shard * (states * computed_size + 4 * half),  # with the master copy
-        "buffers": local * 4 * half * ((zero < 3) + (zero < 2)),  # f32 copies of 16-bit parameters and gradients
+        "buffers": local * 4 * half * (widens_parameters + (zero < 2)),  # f32 copies of 16-bit parameters and gradients
         "compression": local * (4 * has_residuals + 8 * (options.compress == "reproducible")),
         "strategy": local * computed_size * strategies.extra_arrays(options),
         "robust rule": local * computed_size * _robust_arrays(options),
