@@ -6,7 +6,10 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from hpcai.comm import pipelined
+from hpcai.comm import cost_model, pipelined
+from hpcai.comm.algorithms import table
+from hpcai.comm.algorithms.schedule import Call, Fold
+from hpcai.comm.executors import gpu, gpu_plan
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels, has_two_levels
 from hpcai.compress import quantize, top_k
@@ -261,3 +264,41 @@ def test_a_bucket_takes_few_kernels_and_no_wait_on_any_number_of_ranks(cupy, nam
         assert kinds["kernel"] <= MAX_KERNELS[name], (sizes, calls)
         assert len(collectives) <= 4, (sizes, collectives)
         assert kinds.keys() <= {"kernel", "memset"} | ({"to device", "poll"} if name.startswith("randomk") else set()), calls
+
+
+@device.only_standin
+@pytest.mark.slow
+@pytest.mark.parametrize("hosts", ["aa", "aaa", "aaaaaaaa", "abc", "aabb", "aaabbbccc"])
+def test_an_int8_bucket_takes_at_most_12_kernels_and_4_collectives(cupy, hosts):
+    def program(comm):
+        return repeated_calls("int8", comm, cupy.empty(BUCKET, np.float32))
+
+    with device.calls(dry=True):
+        results = on_nodes(hosts, program)
+    for calls, collectives in results:
+        kinds = Counter(call.kind for call in calls)
+        assert 2 <= kinds["kernel"] <= 12, calls
+        assert len(collectives) <= 4
+        assert not kinds["wait"]
+
+
+def planned_kernels(sent, layout):
+    """Return the kernels of a collective of rank 0, by the schedule that the executor would run."""
+    if sent.level == "node" or len(layout.nodes) == 1:
+        return 1  # see test_on_one_node_a_collective_is_one_kernel_and_the_host_never_waits
+    rail, call = NodeLayout.of_sizes([1] * len(layout.nodes)), Call(sent.kind, sent.nbytes)
+    algorithm = cost_model.choose_for(call, table.WorldShape.of(rail), cost_model.Constants())
+    schedule = table.build(rail, 0, call, algorithm, gpu.DEVICE_PACING, opens=False)
+    return sum(isinstance(action, Fold | gpu_plan.Copies) for action in gpu_plan.plan(schedule.steps, is_staged=False))
+
+
+@device.only_standin
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "sizes", [[64], [1] * 64, [4] * 16, [4] * 250, [1] * 1000, [4] * 1000], ids=lambda sizes: f"{len(sizes)} x {sizes[0]}"
+)
+def test_an_int8_bucket_takes_at_most_12_kernels_on_many_ranks(cupy, sizes):
+    layout = NodeLayout.of_sizes(sizes)
+    with device.calls(dry=True):
+        calls, collectives = repeated_calls("int8", Idle(0, layout.size, layout), cupy.empty(BUCKET + 3, np.float32))
+    assert sum(call.kind == "kernel" for call in calls) + sum(planned_kernels(sent, layout) for sent in collectives) <= 12
