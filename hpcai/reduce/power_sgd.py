@@ -18,7 +18,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.protocols import Collectives
-from hpcai.core.xp import Array, namespace, to_library
+from hpcai.core.xp import Array, copy_into, namespace
 from hpcai.ops import random, signature
 from hpcai.ops.gpu.device import address
 from hpcai.ops.gpu.low_rank_launches import LowRank
@@ -36,16 +36,19 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     """Return a reducer of two all-reduces: one of all P's, one of all Q's and of all elements that are not factored.
 
     places: the arrays in the flat array; matrices with r(n+m) < nm are sent as factors. Needs error feedback.
-    State: the Q's, the same on all ranks. Cost: 8(P-1)/P bytes sent per rank for each of the r(n+m) elements of factors.
+    State: the Q's, the same on all ranks; on a GPU they change in place.
+    Cost: 8(P-1)/P bytes sent per rank for each of the r(n+m) elements of factors.
     """
     signature.require_counts(power_sgd, 1, approximation_rank=approximation_rank)
     random.check_seed(seed)
     r = int(approximation_rank)
     matrices = [(start, shape) for start, shape in places if len(shape) == 2 and r * sum(shape) < prod(shape)]
+    q_shapes = [(columns, r) for _, (_, columns) in matrices]
 
     def init(x: Array) -> State:
         rng = random.generator(seed, x.size)
-        return tuple(to_library(rng.normal(size=(m, r)).astype(np.float32), namespace(x)) for _, (_, m) in matrices)
+        qs = tuple(rng.normal(size=shape).astype(np.float32) for shape in q_shapes)
+        return qs if namespace(x) is np else _stacked(qs, q_shapes, namespace(x))
 
     def views(x: Array) -> list[Array]:
         return [x[start : start + prod(shape)].reshape(shape) for start, shape in matrices]
@@ -63,23 +66,26 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         return LowRank(matrices, unfactored(n), r)
 
     def keep_on_gpu(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
-        """As `keep`, in the same few kernels for any number of matrices."""
+        """As `keep`, in the same few kernels for any number of matrices.
+
+        The state changes in place: a state that was dropped could go back to another stream's pool before it has been read.
+        """
         xp, kernels = namespace(x), kernels_for(x.size)
-        shapes = [(columns, r) for _, (_, columns) in matrices]
-        previous = _stacked(state, shapes, xp)
+        state = _stacked(state, q_shapes, xp)
+        kept = state[0] if state else x[:0]  # kernels take its address for that of all
 
         ps = xp.empty(kernels.p_size, np.float32)
-        kernels.left_factors(ps, residual, x, previous)
+        kernels.left_factors(ps, residual, x, kept)
         comm.allreduce(ps, "mean")
         ops.orthonormalise_into.trusted(ps.reshape(-1, r), [rows for _, (rows, _) in matrices])
 
-        qs, flat = _allocate_factors(xp, shapes, kernels.tail_size)
-        kernels.right_factors(flat, residual, x, ps)
-        comm.allreduce(flat, "mean")
+        qs = xp.empty(kernels.q_size + kernels.tail_size, np.float32)
+        kernels.right_factors(qs, residual, x, ps)
+        comm.allreduce(qs, "mean")
 
-        kernels.approximate(x, residual, ps, flat)
-        kernels.restore_zero_columns(flat, previous)
-        return Reduced(x, residual, tuple(qs))
+        kernels.approximate(x, residual, ps, qs)
+        kernels.keep_columns(kept, qs)
+        return Reduced(x, residual, state)
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
@@ -123,17 +129,18 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     return in_default_float_mode(Reducer(f"powersgd:{r}", init, reduce, keep))
 
 
-def _stacked(factors: Sequence[Array], shapes: list[tuple[int, int]], xp: Any) -> Array:
-    """Return a GPU array at whose address the factors lie in turn: the first of them if they do already, as after each step."""
+def _stacked(factors: Sequence[Array], shapes: list[tuple[int, int]], xp: Any) -> tuple[Array, ...]:
+    """Return the factors as neighbours in a GPU's memory; themselves if they lie so already."""
     if [(factor.shape, factor.dtype) for factor in factors] != [(shape, np.float32) for shape in shapes]:
         got = [described(factor) for factor in factors]
         raise ValueError(f"powersgd: expected a state of f32 factors of the shapes {shapes}, got {got}; use the reducer's init")
-    if not factors:
-        return xp.empty(0, np.float32)
     are_adjacent = all(address(a) + a.nbytes == address(b) for a, b in pairwise(factors))
     if are_adjacent and all(namespace(factor) is xp and factor.flags.c_contiguous for factor in factors):
-        return factors[0]
-    return xp.concatenate(factors).reshape(-1)
+        return tuple(factors)
+    copies, _ = _allocate_factors(xp, shapes)
+    for copy, factor in zip(copies, factors, strict=True):
+        copy_into(copy, factor)
+    return tuple(copies)
 
 
 def _row_blocks(M: Array) -> list[slice]:

@@ -76,6 +76,10 @@ def largest_magnitude(x: Array) -> float:
     >>> largest_magnitude(np.float32([1, -3])), largest_magnitude(np.float32([]))
     (3.0, 0.0)
     """
+    if namespace(x) is not np and x.dtype == np.float32 and x.flags.c_contiguous:
+        largest = namespace(x).zeros(1, np.float64)
+        payload_launches.raise_to_largest_magnitude(largest, x)
+        return float(largest[0])
     return max(abs(float(x.max())), abs(float(x.min()))) if x.size else 0.0
 
 

@@ -8,7 +8,7 @@
 //   slab_products(..., float* slabs, const float* residual, const float* p)          M^T P of each 128 rows. A thread takes a column.
 //   right_factors(..., float* q, const float* slabs)                                 Q = the sum of these. A thread takes an element.
 //   approximate(..., float* x, float* residual, const float* p, const float* q)      X = P Q^T; M -= X. A thread takes 8 rows of a column.
-//   restore_zero_columns(..., float* q, const float* previous)       a column of zeros gets its previous values. A warp takes a column.
+//   keep_columns(..., float* kept, const float* q)         kept = Q, except where a column of Q is zero. A warp takes a column.
 //
 // The elements that are in no matrix; stretch i begins at starts[i] in x and at first[i] in `tail`:
 //   take_unfactored(const long* starts, const long* first, long count, float* tail, const float* x, float* residual)
@@ -130,14 +130,13 @@ extern "C" __global__ void approximate(const Matrix* matrices, const long* first
     });
 }
 
-extern "C" __global__ void restore_zero_columns(const Matrix* matrices, const long* first, long count, long rank, float* q,
-                                                const float* previous) {
+extern "C" __global__ void keep_columns(const Matrix* matrices, const long* first, long count, long rank, float* kept, const float* q) {
     each_item(first, count, 32, [=](long number, long column) {
         const Matrix m = matrices[number];
         std::uint32_t is_used = 0;
         for (long row = Warp::lane(); row < m.columns && !is_used; row += 32) is_used = q[m.q + row * rank + column] != 0.0f;
-        if (Warp::max(is_used)) return;
-        for (long row = Warp::lane(); row < m.columns; row += 32) q[m.q + row * rank + column] = previous[m.q + row * rank + column];
+        if (!Warp::max(is_used)) return;
+        for (long row = Warp::lane(); row < m.columns; row += 32) kept[m.q + row * rank + column] = q[m.q + row * rank + column];
     });
 }
 

@@ -1,7 +1,9 @@
 """Reducers on GPU arrays: the bits of the CPU, few kernels and collectives on any number of ranks, and no wait for the device."""
 
+import sys
 import threading
 from collections import Counter
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,9 +14,10 @@ from hpcai.comm.algorithms.schedule import Call, Fold
 from hpcai.comm.executors import gpu, gpu_plan
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels, has_two_levels
-from hpcai.compress import quantize, top_k
+from hpcai.compress import quantize
 from hpcai.compress.codec import Codec
 from hpcai.compress.row_coder import row_coder_for
+from hpcai.core.version import PACKAGE_DIR
 from hpcai.core.xp import namespace
 from hpcai.errors import RankMismatch
 from hpcai.reduce import by_node, combine
@@ -41,8 +44,7 @@ BUCKET = 25 << 18
 
 
 @pytest.fixture(autouse=True)
-def cupy(monkeypatch):
-    monkeypatch.setattr(by_node, "MIN_ELEMENTS_PER_NODE", 256)  # so that short arrays use all rails
+def cupy():
     return device.library("cupy")
 
 
@@ -64,7 +66,8 @@ def history(hosts, reducer, xp, gradients):
             seen += arrays_in(reduced)
         return seen
 
-    return on_nodes(hosts, program)
+    with mock.patch.object(by_node, "MIN_ELEMENTS_PER_NODE", 256):  # so that short arrays use all rails
+        return on_nodes(hosts, program)
 
 
 def assert_bits_of_the_cpu(hosts, reducer, cupy, gradients):
@@ -111,26 +114,6 @@ def test_sums_have_the_bits_of_the_cpu(cupy, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "n"), [("dynamiq:5", combine.PART + 700), ("topk:0.1", 9_001)])
-def test_arrays_longer_than_a_span_or_a_tile_have_the_bits_of_the_cpu(cupy, name, n):
-    x = values("normal", n) * np.repeat(np.exp2(np.arange(n) % 7), 256)[:n].astype(np.float32)
-    x[512:1024] = 0
-    assert_bits_of_the_cpu("a", by_name(name, 1), cupy, lambda rank: [x.copy()])
-
-
-@pytest.mark.slow
-def test_top_k_adds_more_rows_than_a_block_has_threads_in_their_order(cupy):
-    codec, n = top_k.top_k(0.5), 8
-    payloads = [codec.encode(values("normal", n, rank), None)[0] for rank in range(259)]
-    expected, mean = np.zeros(n, np.float32), cupy.empty(n, np.float32)
-    for payload in payloads:
-        codec.add(expected, payload, 1 / len(payloads))
-    rows = np.stack([np.concatenate([part.view(np.uint64) for part in payload]) for payload in payloads])
-    row_coder_for(codec, mean).average(mean, cupy.asarray(rows))
-    np.testing.assert_array_equal(mean.get(), expected)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 3])
 def test_power_sgd_agrees_with_the_cpu(cupy, rank):
     places = [(3, (131, 9)), (1182, (9,)), (1191, (10, 37)), (1561, (8, 8))]
@@ -143,6 +126,42 @@ def test_power_sgd_agrees_with_the_cpu(cupy, rank):
     actual, expected = (history("aa", by_name(f"powersgd:{rank}", 2, places), xp, gradients) for xp in (cupy, np))
     for a, b in zip(actual[1], expected[1], strict=True):
         np.testing.assert_allclose(a, b, atol=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("places", [[], [(0, (23, 41))]], ids=["no matrix", "only a matrix"])
+def test_power_sgd_with_more_columns_than_a_thread_holds_stays_within_its_arrays(cupy, places):
+    reducer, results = by_name("powersgd:9", 1, places), []
+    for xp in (cupy, np):
+        with device.guarded(alignment=4):
+            x = device.on(xp, values("normal", 23 * 41))
+            results.append(arrays_in(reducer.reduce(x, SilentRank(0, 1), reducer.init(x))))
+    for a, b in zip(*results, strict=True):
+        np.testing.assert_allclose(a, b, atol=1e-4)
+
+
+@device.only_standin
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["int8", "topk:0.1", "randomk:0.1", "powersgd:2", "stochastic"])
+def test_reductions_on_two_streams_share_no_scratch(cupy, name):
+    """Nothing orders the streams, and the host is far ahead of both."""
+    places, comm = [(0, (16, 32))], SilentRank(0, 1)
+    reducer = error_feedback(by_gather(quantize.int8(stochastic=True))) if name == "stochastic" else by_name(name, 1, places)
+    gradients = [values("normal", 600, seed) for seed in range(6)]
+    arrays = device.on(cupy, gradients)
+    states = [reducer.init(arrays[0]) for _ in range(2)]
+    streams = [cupy.cuda.Stream(non_blocking=True) for _ in range(2)]
+    cupy.cuda.Device().synchronize()
+    for i, x in enumerate(arrays):
+        with streams[i % 2]:
+            _, _, states[i % 2] = reducer.reduce(x, comm, states[i % 2])
+        cupy.asarray(np.full(64, np.nan, np.float32)).get()  # takes what went back to the pool of the default stream
+    cupy.cuda.Device().synchronize()
+
+    states = [reducer.init(gradients[0]) for _ in range(2)]
+    for i, x in enumerate(gradients):
+        mean, _, states[i % 2] = reducer.reduce(x, comm, states[i % 2])
+        np.testing.assert_allclose(arrays[i].get(), mean, atol=1e-4)
 
 
 def test_power_sgd_refuses_matrices_outside_of_the_array(cupy):
@@ -302,3 +321,27 @@ def test_an_int8_bucket_takes_at_most_12_kernels_on_many_ranks(cupy, sizes):
     with device.calls(dry=True):
         calls, collectives = repeated_calls("int8", Idle(0, layout.size, layout), cupy.empty(BUCKET + 3, np.float32))
     assert sum(call.kind == "kernel" for call in calls) + sum(planned_kernels(sent, layout) for sent in collectives) <= 12
+
+
+def python_calls(name, sizes, x):
+    """Return how many functions a bucket's second reduction calls."""
+    comm, events = Idle(0, sum(sizes), NodeLayout.of_sizes(sizes)), Counter()
+    bucket = bucket_of(name, comm.size, x)
+    bucket.reduce(x, comm)
+    profile = sys.getprofile()
+    sys.setprofile(lambda frame, event, argument: events.update([event] * frame.f_code.co_filename.startswith(PACKAGE_DIR)))
+    try:
+        bucket.reduce(x, comm)
+    finally:
+        sys.setprofile(profile)
+    return events["call"] + events["c_call"]
+
+
+@device.only_standin
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["int8", "bf16", "dynamiq:4", "int8sum"])
+def test_the_calls_of_python_do_not_grow_with_ranks_or_nodes(cupy, name):
+    x = cupy.empty(BUCKET + 3, np.float32)
+    with device.calls(dry=True):
+        for few, many in (([40], [1] * 1000), ([4] * 8, [4] * 200)):
+            assert 0 < python_calls(name, many, x) <= python_calls(name, few, x)

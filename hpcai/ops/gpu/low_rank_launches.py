@@ -61,9 +61,9 @@ class LowRank:
         self._launch("approximate", self._of_mean, 1, x, residual, p, q)
         self._launch_on_tail("put_unfactored", q, x)
 
-    def restore_zero_columns(self, q: Array, previous: Array) -> None:
-        """Replace each column of a Q that is zero by that column of `previous`."""
-        self._launch("restore_zero_columns", self._of_columns, WARP, q, previous)
+    def keep_columns(self, kept: Array, q: Array) -> None:
+        """Copy each column of a Q that is not zero to `kept`."""
+        self._launch("keep_columns", self._of_columns, WARP, kept, q)
 
     def _launch(self, name: str, first_items: list[int], threads_per_item: int, *arrays: Array) -> None:
         if first_items[-1]:
