@@ -42,7 +42,12 @@ LAWS = (
     RANKS,
     "tests/train/test_device.py",
 )
-LAWS_OF_TRANSFERS = "tests/comm/gpu/test_executor.py", "tests/comm/gpu/test_messages.py", "tests/reduce/test_gpu.py"
+LAWS_OF_TRANSFERS = (
+    "tests/comm/gpu/test_executor.py",
+    "tests/comm/gpu/test_messages.py",
+    "tests/cuda/test_payloads.py",
+    "tests/reduce/test_gpu.py",
+)
 LAWS_OF_MODELS = (
     *(f"tests/cuda/test_{name}.py" for name in ("16_bits", "images", "language")),
     *(f"tests/train/test_{name}.py" for name in ("queued", "tensor_cores", "language_on_gpus")),

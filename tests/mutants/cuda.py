@@ -29,6 +29,8 @@ FOLD, CODECS, INTEGERS, OF_ROWS = "cuda/fold.cu", "cuda/codecs.cu", "cuda/intege
 OPTIMIZERS, SEQUENCE, SELECT = "cuda/optimizers.cu", "cuda/sequence.cu", "cuda/select.cu"
 ATTENTION, ORTHONORMAL = "cuda/attention.cu", "cuda/orthonormal.cu"
 LLAMA, IMAGES = "cuda/llama.cu", "cuda/images.cu"
+PAYLOADS, GROUPS, RAILS = "cuda/payloads.hpp", "cuda/groups.cu", "cuda/rails.cu"
+SCAN, LOW_RANK = "cuda/scan.hpp", "cuda/low_rank.cu"
 
 TESTS = {
     PIECES: ["test_fold.py"],
@@ -40,7 +42,12 @@ TESTS = {
     OF_ROWS: ["test_layers.py", "-k", "rows or cross"],
     OPTIMIZERS: ["test_layers.py", "-k", "optimizers or squares"],
     SEQUENCE: ["test_layers.py", "-k", "embeddings"],
-    SELECT: ["test_select.py"],
+    SELECT: ["test_select.py", "test_payloads.py::test_sparse_rows_are_added_in_their_order"],
+    SCAN: ["test_select.py"],
+    PAYLOADS: ["test_payloads.py", "-k", "int8"],
+    GROUPS: ["test_payloads.py", "-k", "groups"],
+    RAILS: ["test_payloads.py", "-k", "padded or outside"],
+    LOW_RANK: ["../reduce/test_gpu.py", "-k", "power_sgd"],
     ATTENTION: ["test_language.py", "-k", "attention"],
     LLAMA: ["test_language.py", "-k", "not attention"],
     ORTHONORMAL: ["test_orthonormal.py"],
@@ -69,6 +76,12 @@ BY_HAND = (
     Fault(OPTIMIZERS, "if (threadIdx.x == 0) parts[part] = sum;", "if (part == 0) parts[part] = sum;", "only the first part is written"),
     Fault(SEQUENCE, "if (known) from.get", "from.get", "a token that is not in the table"),
     Fault(SEQUENCE, "const long end = begin[entry + 1];", "const long end = begin[entry + 1] + 1;", "two entries take the same row"),
+    Fault(PAYLOADS, "(tile / kTileElements + 1) * rows - 1", "tile / kTileElements * rows", "a tile goes to the row before"),
+    Fault(PAYLOADS, "kept[j] /= scale", "kept[j] *= 1.0f / scale", "a residual is rounded twice"),
+    Fault(GROUPS, "for_ties -= all;", "", "equal gains get more bits than there are"),
+    Fault(GROUPS, "return plane_count(span, bits) + sum;", "return sum;", "all spans write the same planes"),
+    Fault(RAILS, " || within(at + j - begin, end - begin)", "", "a residual moves from the edge of its chunk"),
+    Fault(LOW_RANK, "if (!Warp::max(is_used)) return;", "", "a column of zeros stays zero"),
     Fault(SELECT, "key > least || equal < need", "key > least || equal <= need", "one equal element too many"),
     Fault(IMAGES, "if (carry) index[dim] -= sizes[dim];", "if (carry) index[dim] = 0;", "a thread loses its place at a carry"),
     Fault(IMAGES, "if (within(i, h) && within(j, w))", "if (within(i, h) && j < w)", "the left padding is the last row's end"),
