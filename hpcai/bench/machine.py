@@ -16,12 +16,15 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.bench.site_mpi import SiteMpi
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.gpu.device import device_of
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import memory
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
+from hpcai.doctor import gpus
 from hpcai.ops import blas
 from hpcai.ops.gpu import device
 
@@ -74,7 +77,7 @@ class MpiSetup:
 
 @dataclass(frozen=True)
 class JobMachine:
-    """The machine as rank 0 sees it. gpu: empty on CPUs. kernels: whether all ranks have them."""
+    """The machine as rank 0 sees it. gpu, gpu_paths: empty on CPUs. kernels: whether all ranks have them."""
 
     date: str
     host: str
@@ -89,6 +92,7 @@ class JobMachine:
     settings: dict[str, str]
     mpi: MpiSetup
     layout: JobLayout
+    gpu_paths: str = ""
 
 
 def processor_name() -> str:
@@ -140,7 +144,7 @@ class HostSurvey:
             host=socket.gethostname(),
             processor=processor_name(),
             cores=os.cpu_count() or 1,
-            gpu=device.describe(self.mpi.xp),
+            gpu="" if self.mpi.xp is np else gpus.describe(self.mpi.xp),
             hpcai=__version__,
             kernels=self.mpi.total(ops.is_native()) == comm.size,
             python=platform.python_version(),
@@ -149,8 +153,25 @@ class HostSurvey:
             settings={name: os.environ[name] for name in names if os.environ.get(name)},
             mpi=setup,
             layout=layout,
+            gpu_paths=self._gpu_paths(),
         )
         return comm.broadcast_object(own)
+
+    def _gpu_paths(self) -> str:
+        """Describe how hpcai moves GPU arrays between these ranks; empty on CPUs and on one rank."""
+        comm, xp = self.comm, self.mpi.xp
+        if xp is np or comm.size == 1:
+            return ""
+        transfers = device_of(comm, xp)
+        messages = "CUDA-aware MPI" if transfers.mpi_takes_gpus else "pinned host memory"
+        paths = []
+        if comm.layout.largest > 1:
+            has_neighbors = len(comm.layout.nodes[comm.layout.node_of(comm.rank)]) > 1
+            why = votes.first(comm, transfers.why if has_neighbors and transfers.peers is None else "")
+            paths.append(f"{messages} on a node, since CUDA IPC is not used ({why})" if why else "CUDA IPC on a node")
+        if len(comm.layout.nodes) > 1:
+            paths.append(f"{messages} between nodes")
+        return ", ".join(paths)
 
     def rank_bytes(self) -> int:
         """Return the memory that each rank may take, on its host and on its GPU."""

@@ -26,7 +26,7 @@ from hpcai.core import strict_json
 from hpcai.core.files import replacing
 from hpcai.core.output import unfailing
 from hpcai.core.text import counted
-from hpcai.doctor import fabric
+from hpcai.doctor import fabric, gpus
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops.gpu import device
 
@@ -59,7 +59,7 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
     run.show(text.header(results))
     run.measure(Budget(mpi, options.seconds))
 
-    results.warnings = [*_setup_warnings(comm), *survey.noise(), *verdict.unsteadiness(results)]
+    results.warnings = [*_setup_warnings(comm, options), *survey.noise(), *verdict.unsteadiness(results)]
     judged = verdict.judge(results)
     run.show(text.ending(results, judged))
     comm.on_root(partial(_write_files, results, judged))
@@ -153,11 +153,13 @@ def _array_library(comm: Communicator, options: BenchOptions) -> Any:
     return xp
 
 
-def _setup_warnings(comm: Communicator) -> list[str]:
+def _setup_warnings(comm: Communicator, options: BenchOptions) -> list[str]:
     """Return warnings about an installation that slows either side. Collective."""
     warnings = []
     if remedy := votes.first(comm, "" if ops.is_native() else ops.remedy()):
         warnings.append(f"hpcai ran without its native kernels, which is much slower: {remedy}.")
+    if options.device == "cpu" and votes.all_true(comm, gpus.accessible_gpus()):
+        warnings.append("The nodes have GPUs, which were not measured: add --device cuda.")
     warnings += [f"Fabric: {finding}." for _, finding, is_ok in fabric.findings(comm) if not is_ok]
     return warnings
 

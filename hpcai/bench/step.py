@@ -20,7 +20,11 @@ from hpcai.data.dataset import Dataset
 from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.optim import optimizers
+from hpcai.strategies.strategy import Batch
+from hpcai.train.history import Progress
+from hpcai.train.options.options import Options
 from hpcai.train.options.parser import from_values
+from hpcai.train.queued import QueuedSteps, can_queue
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.step import train_step
 
@@ -86,8 +90,9 @@ def random_samples(rank: int, batch: int) -> tuple[Array, Array, Dataset]:
 class TrainerStep:
     """The step of hpcai.train, on the same batch at each call."""
 
-    def __init__(self, replica: Replica, x: Array, target: Array):
+    def __init__(self, options: Options, replica: Replica, x: Array, target: Array):
         self.replica = replica
+        self._queued = QueuedSteps(options, replica, Progress(), None) if can_queue(options, replica) else None
         self.x = x
         self.target = target
         self.steps = 0
@@ -95,7 +100,10 @@ class TrainerStep:
     def __call__(self) -> None:
         """Make a step. Collective."""
         global_batch = self.replica.mesh.dp.size * len(self.x)
-        train_step(self.replica, self.x, self.target, global_batch, self.steps, LR)
+        if self._queued is None:
+            train_step(self.replica, self.x, self.target, global_batch, self.steps, LR)
+        else:
+            self._queued.queue(Batch(self.steps, self.x, self.target, global_batch), LR, meanwhile=lambda: None)
         self.steps += 1
 
 
@@ -144,7 +152,7 @@ def _contest(setting: BenchSetting, width: int) -> Contest:
     batch = (to_library(x, mpi.xp), to_library(target, mpi.xp))
     replica = new_replica(options, dataset, comm)
     initial = np.array(to_host(replica.params))
-    own = TrainerStep(replica, *batch)
+    own = TrainerStep(options, replica, *batch)
     rival = HandWrittenStep(mpi, replica.model, replica.params.copy(), *batch)
 
     own()

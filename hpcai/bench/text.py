@@ -40,6 +40,8 @@ def header(results: BenchResults) -> str:
         facts["ranks"] += f"; the nodes are simulated on {counted(layout.hosts, 'host')}"
     if machine.gpu:
         facts["GPU"] = machine.gpu
+    if machine.gpu_paths:
+        facts["hpcai"] = f"uses {machine.gpu_paths}"
     facts["MPI"] = f"called through mpi4py, with MPI_THREAD_{machine.mpi.thread_level}"
     if machine.mpi.staged_through_host:
         facts["MPI"] += (

@@ -12,6 +12,7 @@ import contextlib
 import json
 import operator
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -54,6 +55,9 @@ TRIALS = {
 }
 """The environment variables of each trial, which force its arrays onto the path under test."""
 
+CAUSE = re.compile(r"Segmentation fault|Bus error|\w+Error: ")
+"""Finds the line that tells why a trial has ended. The launcher's own lines follow it."""
+
 BY_HAND = "start `python -m hpcai.doctor.gpus mpi` yourself, on 2 nodes with one rank each"
 
 DEVICE_FILES = Path("/dev")
@@ -73,14 +77,14 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     yield "GPU", comm.broadcast_object(description), True
     if problem := votes.first(comm, device.bf16_problem()):
         yield "  bf16 on GPUs", problem, True  # everything else works
-    if votes.any_true(comm, len(votes.distinct(comm.split_by_node(), _accessible_gpus())) > 1):
+    if votes.any_true(comm, len(votes.distinct(comm.split_by_node(), accessible_gpus())) > 1):
         yield (
             "  visible GPUs",
             "expected a node's ranks to have access to the same GPUs, got different ones: cgroups or containers isolate them, "
             "which blocks CUDA IPC; request GPUs by --gpus-per-node, or use one container a node",
             False,
         )
-    node_names = comm.allreduce_object([os.environ.get("SLURMD_NODENAME") or socket.gethostname()], _first_two)
+    node_names = comm.allreduce_object([trial_job.node_name(launch().name, os.environ)], _first_two)
     yield "  between ranks", *comm.on_root(lambda: _node(trial("node", node_names[:1])))
     if is_encrypted(comm.transport):
         yield "  GPUs and MPI", "the job encrypts its messages, so between nodes arrays go through pinned memory", True
@@ -92,7 +96,7 @@ def _first_two(a: list[str], b: list[str]) -> list[str]:
     return list(dict.fromkeys(a + b))[:2]
 
 
-def _accessible_gpus() -> tuple[str, ...]:
+def accessible_gpus() -> tuple[str, ...]:
     """Return the device files of the GPUs that this rank may open. CUDA IPC depends on these, not on CUDA_VISIBLE_DEVICES."""
     names = []
     for path in sorted(DEVICE_FILES.glob("nvidia[0-9]*")):
@@ -108,8 +112,13 @@ def _local_gpu(local_rank: int) -> tuple[str, Any]:
         xp = device.gpu(local_rank)
     except UsageError as error:
         return f"none: {one_line(error)}", None
+    return describe(xp), xp
+
+
+def describe(xp: Any) -> str:
+    """Return the current GPU's name, with the versions of its driver and of cupy."""
     driver = xp.cuda.runtime.driverGetVersion()
-    return f"{device.describe(xp)}; driver for CUDA {driver // 1000}.{driver % 1000 // 10}, cupy {xp.__version__}", xp
+    return f"{device.describe(xp)}; driver for CUDA {driver // 1000}.{driver % 1000 // 10}, cupy {xp.__version__}"
 
 
 def _node(outcome: Mapping[str, Any]) -> tuple[str, bool]:
@@ -159,7 +168,8 @@ def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
         )
     except OSError as error:
         return {"why": f"{launcher[0]} cannot be started: {error.strerror}"}
-    printed, why = _await_end(process)
+    with process:
+        printed, why = _await_end(process)
     outcome = {"why": why}
     for line in printed.splitlines():
         if line.startswith('{"'):
@@ -177,10 +187,10 @@ def _await_end(process: subprocess.Popen[str]) -> tuple[str, str]:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(END_S)
         process.kill()
-        process.wait()
         return (error.stdout or b"").decode(errors="replace"), f"a trial did not end within {TRIAL_S} s"
     lines = [line for line in errors.splitlines() if line.strip()] or ["no message"]
-    return printed, f"a trial ended with exit code {process.returncode}: {one_line(RuntimeError(lines[-1]))}"
+    cause = next(filter(CAUSE.search, lines), lines[-1])
+    return printed, f"a trial ended with exit code {process.returncode}: {one_line(RuntimeError(cause))}"
 
 
 def main(path: str) -> int:

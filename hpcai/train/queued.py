@@ -85,7 +85,7 @@ class _Pending(NamedTuple):
 class QueuedSteps:
     """Makes the steps of one replica on a GPU, counts them in `progress`, and reports them. Creating it is collective."""
 
-    def __init__(self, options: Options, replica: Replica, progress: Progress, reporter: Reporter):
+    def __init__(self, options: Options, replica: Replica, progress: Progress, reporter: Reporter | None):
         self._replica, self._progress, self._reporter = replica, progress, reporter
         self._xp = xp = namespace(replica.params)
         self._base = get_state(replica.state, sharded.Sharded)
@@ -265,5 +265,7 @@ class QueuedSteps:
 
     def _report(self, step: _Pending, report: StepReport) -> None:
         self._progress.add_loss(report.loss_sum, report.targets)
+        if self._reporter is None:
+            return
         self._reporter.waiting.add_step(report.comm_s, report.step_s)  # ranks wait for each other on their GPUs
         self._reporter.step(step.batch.step + 1, step.lr, report)

@@ -111,6 +111,9 @@ def test_gpu_arrays_on_the_standin(is_aware, tmp_path):
     assert (len(results["collectives"]), len(results["compression"]), results["step"]["batch"]) == (5, 1, 4)
     assert results["mpi"]["staged_through_host"] != is_aware
     assert ("staged through pinned host memory" in out) != is_aware
+    assert "driver for CUDA" in results["machine"]["gpu"]
+    assert results["machine"]["gpu_paths"] == "CUDA IPC on a node"
+    assert "hpcai uses CUDA IPC on a node" in out
 
 
 @launches
