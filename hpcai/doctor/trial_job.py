@@ -6,6 +6,7 @@ The launcher is the running job's. The row of PALS follows its documentation, an
 from __future__ import annotations
 
 import shutil
+import socket
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -21,7 +22,8 @@ LAUNCHER_PREFIXES = (
 
 ALLOCATION_VARIABLES = (
     *("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTER_NAME", "SLURM_NETWORK", "SLURM_MPI_TYPE"),
-    *("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_JOB_NODELIST", "SLURM_NODELIST", "SLURM_JOB_CPUS_PER_NODE", "SLURM_TASKS_PER_NODE"),
+    *("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_JOB_NODELIST", "SLURM_NODELIST"),
+    *("SLURM_NNODES", "SLURM_JOB_CPUS_PER_NODE", "SLURM_TASKS_PER_NODE"),
 )
 """The variables by which srun, also as mpirun's agent, finds the allocation."""
 
@@ -37,6 +39,14 @@ FORWARDED_PREFIXES = ("PATH", "LD_", "PYTHON", "HPCAI_", "XDG_CACHE_HOME", "CUDA
 
 STEP_WAIT_S = 20
 """How long srun may wait for Slurm to admit the step."""
+
+
+def node_name(launched_by: str, variables: Mapping[str, str]) -> str:
+    """Return the name by which the launcher knows this node. mpirun may copy the first node's $SLURMD_NODENAME to all ranks."""
+    if launched_by == launcher.SRUN.name and "SLURMD_NODENAME" in variables:
+        return variables["SLURMD_NODENAME"]
+    host = socket.gethostname()
+    return host.partition(".")[0] if "SLURM_JOB_ID" in variables else host
 
 
 def command(launched_by: str, hosts: Sequence[str], variables: Mapping[str, str]) -> list[str] | None:

@@ -14,10 +14,11 @@ from hpcai.comm import threads
 from hpcai.comm.gpu import mpi_aware
 from hpcai.doctor import gpus, trial_job
 from hpcai.ops import native
-from tests import device
-from tests.command import MPIRUN, environment, needs_mpirun
+from tests import device, hosts
+from tests.command import MPIRUN, environment, needs_mpirun, pretend
+from tests.hosts import prefix  # noqa: F401
 from tests.submit import slurm_cluster
-from tests.submit.test_slurm import OPEN_MPI
+from tests.submit.test_slurm import OPEN_MPI, ROOT
 
 pytestmark = [
     needs_mpirun,
@@ -29,7 +30,7 @@ pytestmark = [
 @pytest.fixture(autouse=True)
 def standin(monkeypatch, tmp_path):
     device.library("cupy")  # skips where there is none
-    for name, value in environment(PYTHONPATH=device.STANDIN, HPCAI_CACHE=str(tmp_path)).items():
+    for name, value in environment(PYTHONPATH=os.pathsep.join([device.STANDIN, str(ROOT)]), HPCAI_CACHE=str(tmp_path)).items():
         monkeypatch.setenv(name, value)
     device.library("cupy")
 
@@ -89,6 +90,7 @@ def test_ranks_are_isolated_by_cgroups_and_not_by_cuda_visible_devices(monkeypat
         return [name.strip() for name, _, fine in gpus.findings(comm) if not fine]
 
     environ = SimpleNamespace(get=lambda name: str(local.rank))
+    monkeypatch.setattr(trial_job, "node_name", lambda *_: "node")
     monkeypatch.setattr(gpus, "os", SimpleNamespace(**vars(os) | {"open": open_device, "environ": environ}))
     monkeypatch.setattr(gpus, "DEVICE_FILES", tmp_path)
     monkeypatch.setattr(gpus, "trial", lambda way, hosts: {"why": "not tried"})
@@ -159,6 +161,12 @@ print(socket.gethostname(), mpi_aware.is_allowed(hpcai.init().transport), flush=
 """
 
 
+STARTS = {
+    "srun": "srun --mpi=pmix" if OPEN_MPI else "srun --mpi=pmi2",
+    "mpirun": "mpirun --map-by ppr:1:node" if OPEN_MPI else "mpirun",
+}
+
+
 @pytest.fixture(scope="module")
 def slurm():
     if why := slurm_cluster.refused():
@@ -169,23 +177,36 @@ def slurm():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("launcher", ["srun", "mpirun"])
+@pytest.mark.parametrize("launcher", STARTS)
 @pytest.mark.parametrize("is_aware", [True, False])
 def test_the_trial_runs_between_nodes_of_slurm_and_other_nodes_find_its_result(slurm, tmp_path, launcher, is_aware):
-    srun = f"srun --mpi={'pmix' if OPEN_MPI else 'pmi2'}"
+    start = STARTS[launcher]
     (tmp_path / "doctor.py").write_text(ON_THE_NODES)
     (tmp_path / "later.py").write_text(LATER)
-    variables = os.environ | {"STANDIN_FAULTS": "aware" * is_aware}
+    variables = os.environ | {"STANDIN_FAULTS": "aware" * is_aware, "PATH": f"{MPIRUN.parent}:/usr/bin:/bin"}
 
-    def run(nodes, start, program):
+    def run(nodes, program):
         log = tmp_path / f"{program}.log"
-        options = ("--parsable", f"--nodelist={nodes}", "--ntasks-per-node=1", "--exclusive", f"--output={log}")
+        options = ("--parsable", f"--nodelist={nodes}", "--ntasks-per-node=1", f"--output={log}")
         job = slurm.say("sbatch", *options, f"--wrap={start} {sys.executable} {tmp_path / program}", env=variables)
         assert slurm.ends(job, 280) == "COMPLETED", log.read_text()
         return log.read_text()
 
-    printed = run("node1,node2", srun if launcher == "srun" else MPIRUN, "doctor.py")
+    printed = run("node1,node2", "doctor.py")
     assert "a node's ranks address each other's GPUs" in printed
     assert f"{'takes' if is_aware else 'does not take'} addresses of GPUs between node1 and node2" in printed
     assert cached(tmp_path) == {"between nodes": {"messages": is_aware, "collectives": is_aware}}
-    assert f"node3 {is_aware}" in run("node3", srun, "later.py")
+    assert f"node3 {is_aware}" in run("node3", "later.py")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_aware", [True, False])
+def test_the_trial_runs_between_hosts_without_a_scheduler(prefix, monkeypatch, tmp_path, capfd, is_aware):  # noqa: F811
+    monkeypatch.setenv("STANDIN_FAULTS", "aware" * is_aware)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    pretend(monkeypatch, tmp_path / "bin", ssh=hosts.AGENT)  # ranks do not inherit mpirun's choice of an agent
+    (tmp_path / "doctor.py").write_text(ON_THE_NODES)
+    with hosts.job(prefix, tmp_path, 2, 1, tmp_path / "doctor.py") as process:
+        assert process.wait(280) == 0, (tmp_path / "errors").read_text()
+    assert f"{'takes' if is_aware else 'does not take'} addresses of GPUs between host0 and host1" in capfd.readouterr().out
+    assert cached(tmp_path / "hpcai") == {"between nodes": {"messages": is_aware, "collectives": is_aware}}
