@@ -35,7 +35,7 @@ def _ints(*values: int) -> tuple[np.int32, ...]:
 # attention.cu
 
 
-class Layout(NamedTuple):
+class HeadLayout(NamedTuple):
     """The heads in a row of attention's input, in the order of the fields of `Shape` in attention.cu.
 
     columns: of the row. between_heads: the columns from one key-value head's queries, key or value to the next one's.
@@ -50,26 +50,26 @@ class Layout(NamedTuple):
     first_value: int
 
 
-def _side_by_side(x: Array, heads: int) -> Layout:
+def _side_by_side(x: Array, heads: int) -> HeadLayout:
     """Return the layout of rows with all queries, then all keys, then all values."""
     third = x.shape[1] // 3
     width = third // heads
-    return Layout(heads, 1, width, x.shape[1], between_heads=width, first_key=third, first_value=2 * third)
+    return HeadLayout(heads, 1, width, x.shape[1], between_heads=width, first_key=third, first_value=2 * third)
 
 
-def _grouped(x: Array) -> Layout:
+def _grouped(x: Array) -> HeadLayout:
     """Return the layout of (rows, kv_heads, group + 2, width)."""
     _, kv_heads, members, width = x.shape
     group, between = members - 2, members * width
-    return Layout(kv_heads, group, width, kv_heads * between, between, first_key=group * width, first_value=between - width)
+    return HeadLayout(kv_heads, group, width, kv_heads * between, between, first_key=group * width, first_value=between - width)
 
 
-class _Attention(NamedTuple):
+class _AttentionKernels(NamedTuple):
     """What the three kernels of one attention share."""
 
     norms: Array
     x: Array
-    layout: Layout
+    layout: HeadLayout
     spans: Array | None
     window: int = 0
     cap: float = 0.0
@@ -105,7 +105,7 @@ def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | 
     layout = _side_by_side(x, int(heads))
     if layout.width > WIDTHS[-1]:
         return rows.attention_into(y, *_in_f32(norms, x), heads, spans)
-    return _Attention(norms, x, layout, spans).forward(y)
+    return _AttentionKernels(norms, x, layout, spans).forward(y)
 
 
 @f32_kernel
@@ -115,14 +115,14 @@ def attention_backward_into(  # noqa: D103
     layout = _side_by_side(x, int(heads))
     if layout.width > WIDTHS[-1]:
         return rows.attention_backward_into(dx, *_in_f32(dy, y, norms, x), heads, spans)
-    return _Attention(norms, x, layout, spans).backward(dx, dy, y)
+    return _AttentionKernels(norms, x, layout, spans).backward(dx, dy, y)
 
 
 @f32_kernel
 def gqa_into(y: Array, norms: Array, x: Array, spans: Array | None, window: int, cap: float) -> Array:  # noqa: D103
     if x.shape[3] > WIDTHS[-1]:
         return gated.gqa_into(y, *_in_f32(norms, x), spans, window, cap)
-    return _Attention(norms, x, _grouped(x), spans, window, cap).forward(y)
+    return _AttentionKernels(norms, x, _grouped(x), spans, window, cap).forward(y)
 
 
 @f32_kernel
@@ -131,7 +131,7 @@ def gqa_backward_into(  # noqa: D103
 ) -> Array:
     if x.shape[3] > WIDTHS[-1]:
         return gated.gqa_backward_into(dx, *_in_f32(dy, y, norms, x), spans, window, cap)
-    return _Attention(norms, x, _grouped(x), spans, window, cap).backward(dx, dy, y)
+    return _AttentionKernels(norms, x, _grouped(x), spans, window, cap).backward(dx, dy, y)
 
 
 # llama.cu
