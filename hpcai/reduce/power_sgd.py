@@ -62,7 +62,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     def kernels_for(n: int) -> LowRank:
         ends = [0, *(start + prod(shape) for start, shape in matrices)]
         if max(ends) > n:
-            raise ValueError(f"powersgd: expected an array of at least {max(ends)} elements, the end of its matrices, got {n}")
+            raise ValueError(f"powersgd: expected an array of length {max(ends)} or more, the end of its matrices, got {n}")
         return LowRank(matrices, unfactored(n), r)
 
     def keep_on_gpu(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:

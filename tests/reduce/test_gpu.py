@@ -166,7 +166,7 @@ def test_reductions_on_two_streams_share_no_scratch(cupy, name):
 
 def test_power_sgd_refuses_matrices_outside_of_the_array(cupy):
     reducer, x = by_name("powersgd:1", 1, [(0, (8, 8))]), cupy.zeros(63, np.float32)
-    with pytest.raises(ValueError, match="at least 64 elements"):
+    with pytest.raises(ValueError, match="length 64 or more"):
         reducer.reduce(x, SilentRank(0, 1), reducer.init(x))
 
 
