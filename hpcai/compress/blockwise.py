@@ -50,4 +50,6 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
         return ops.add_blocks_into.trusted(acc, *parts(payload, acc), form, weight)
 
     codec = Codec(form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK)
-    return codec if stochastic else row_coder.with_row_coder(codec, row_coder.of_format(form, size))
+    if not stochastic:
+        row_coder.mark_row_coder(codec, row_coder.of_format(form, size))
+    return codec

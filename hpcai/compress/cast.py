@@ -51,4 +51,5 @@ def _cast(short_name: str) -> Codec:
         return ops.widen_scaled_into.trusted(acc, values(payload, acc), weight, True)
 
     codec = Codec(name, encode, decode, summable=True, keep=keep, add=add, put=put, cut=1)
-    return row_coder.with_row_coder(codec, row_coder.of_format(short_name, lambda n: n * dtype.itemsize))
+    row_coder.mark_row_coder(codec, row_coder.of_format(short_name, lambda n: n * dtype.itemsize))
+    return codec

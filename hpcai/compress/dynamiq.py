@@ -11,7 +11,7 @@ from functools import partial
 import numpy as np
 
 from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
-from hpcai.compress.row_coder import RowCoder, with_row_coder
+from hpcai.compress.row_coder import RowCoder, mark_row_coder
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import groups
 from hpcai.ops.blocks import BLOCK, block_count
@@ -97,7 +97,9 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
         average=partial(payload_launches.average_rows, "groups", bits=bits),
         decode=partial(payload_launches.decode_rows, "groups", bits=bits),
     )
-    return with_row_coder(Codec(name, encode, decode, keep=keep, add=add, put=put, cut=SPAN), coder)
+    codec = Codec(name, encode, decode, keep=keep, add=add, put=put, cut=SPAN)
+    mark_row_coder(codec, coder)
+    return codec
 
 
 def _widths(tops: Array, shares: Array, planes: int) -> Array:

@@ -39,12 +39,9 @@ def of_format(form: str, payload_bytes: Callable[[int], int]) -> RowCoder:
     )
 
 
-def with_row_coder(codec: Codec, coder: RowCoder) -> Codec:
-    """Mark a codec whose state never changes as having this coder, and return it. The mark is no field, since programs unpack
-    codecs.
-    """
+def mark_row_coder(codec: Codec, coder: RowCoder) -> None:
+    """Mark a codec whose state never changes as having this coder. The mark is no field, since programs unpack codecs."""
     vars(codec.encode)["row_coder"] = codec, coder
-    return codec
 
 
 def row_coder_for(codec: Codec, x: Array) -> RowCoder | None:

@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
-from hpcai.compress.row_coder import RowCoder, with_row_coder
+from hpcai.compress.row_coder import RowCoder, mark_row_coder
 from hpcai.core.xp import Array
 from hpcai.ops import signature
 from hpcai.ops.gpu import payload_launches
@@ -60,7 +60,9 @@ def top_k(ratio: float) -> Codec:
         payload_launches.average_sparse_rows(out, rows, kept_count(out.size))
 
     coder = RowCoder(lambda n: 8 * kept_count(n), encode_row, average_rows)
-    return with_row_coder(Codec(name, encode, decode, keep=keep, add=add), coder)
+    codec = Codec(name, encode, decode, keep=keep, add=add)
+    mark_row_coder(codec, coder)
+    return codec
 
 
 @takes(x="f32 n", memory="f32 n", writes="memory")
