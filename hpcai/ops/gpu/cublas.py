@@ -60,7 +60,7 @@ class _Handles(threading.local):
 _handles = _Handles()
 
 
-def gemm(out: Array, a: Array, b: Array, alpha: float = 1.0, beta: float = 0.0) -> Array:
+def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Array:
     """out = alpha a b + beta out, on the current GPU and stream. With beta = 0, out is not read. Returns out.
 
     a, b: (m, k) and (k, n), of one dtype. A factor is copied only if neither its rows nor its columns are contiguous.
