@@ -64,6 +64,22 @@ def memory_is_reused_in_stream_order(comm, xp):
             assert np.array_equal(copy.get(), values(5000, [other, i]))
 
 
+def a_slot_is_refilled_only_after_it_was_read(comm, xp):
+    """The sender's GPU hurries, and the receiver's lags. A slot of this size has no neighbors, so it is taken again at once."""
+    n = slots.BLOCK_BYTES // 4
+    with xp.cuda.Stream(non_blocking=True) as stream:
+        arrays = [xp.asarray(values(n, [comm.rank, i])) for i in range(4)]
+        for x in arrays:
+            if comm.rank == 0:
+                comm.isend(x, 1).wait()
+                stream.synchronize()
+            else:
+                comm.recv(x, 0)
+            comm.barrier()
+        for i, x in enumerate(arrays):
+            assert np.array_equal(x.get(), values(n, [0, i]))
+
+
 def layouts_are_checked_as_on_the_host(comm, xp):
     matrix = values(6000, 0).reshape(60, 100)
     sent = [matrix.T, matrix.T, matrix, matrix[:2], matrix.astype(bfloat16), matrix]
@@ -105,7 +121,13 @@ def calls_of_repeated_messages(comm, xp):
     return {call.kind for call in calls if call.thread == threading.get_ident()} - {"poll"}
 
 
-LAWS = (arrays_arrive_in_order, memory_is_reused_in_stream_order, layouts_are_checked_as_on_the_host, a_rank_sends_to_itself)
+LAWS = (
+    arrays_arrive_in_order,
+    memory_is_reused_in_stream_order,
+    a_slot_is_refilled_only_after_it_was_read,
+    layouts_are_checked_as_on_the_host,
+    a_rank_sends_to_itself,
+)
 
 THROUGH_HOST = {"to host", "to device"}
 
