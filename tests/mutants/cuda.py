@@ -78,7 +78,7 @@ BY_HAND = (
     Fault(SEQUENCE, "const long end = begin[entry + 1];", "const long end = begin[entry + 1] + 1;", "two entries take the same row"),
     Fault(PAYLOADS, "(tile / kTileElements + 1) * rows - 1", "tile / kTileElements * rows", "a tile goes to the row before"),
     Fault(PAYLOADS, "kept[j] /= scale", "kept[j] *= 1.0f / scale", "a residual is rounded twice"),
-    Fault(GROUPS, "for_ties -= all;", "", "equal gains get more bits than there are"),
+    Fault(GROUPS, "earlier < for_ties", "earlier <= for_ties", "equal gains get more bits than there are"),
     Fault(GROUPS, "return plane_count(span, bits) + sum;", "return sum;", "all spans write the same planes"),
     Fault(RAILS, " || within(at + j - begin, end - begin)", "", "a residual moves from the edge of its chunk"),
     Fault(LOW_RANK, "if (!Warp::max(is_used)) return;", "", "a column of zeros stays zero"),
