@@ -32,7 +32,7 @@ def empty_rows(xp, count, nbytes):
 
 
 def assert_coded_as_on_the_cpu(xp, codec, x, count):
-    scale, residual = np.float32(1 / 3), values("normal", x.size, 1) * np.float32(0.01)
+    scale, residual = np.float32(1 / 3), x[::-1] * np.float32(0.01)  # constant blocks stay equal, and so tie
     residual[x == 0] = 0
     chunks = [owned_chunk(x.size, count, row) for row in range(count)]
     own, kept, out = xp.asarray(x), xp.asarray(residual), xp.empty(x.size, np.float32)
