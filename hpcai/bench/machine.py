@@ -170,7 +170,7 @@ class HostSurvey:
             why = votes.first(comm, transfers.why if has_neighbors and transfers.peers is None else "")
             paths.append(f"{messages} on a node, since CUDA IPC is not used ({why})" if why else "CUDA IPC on a node")
         if len(comm.layout.nodes) > 1:
-            paths.append(f"{messages} between nodes")
+            paths.append(messages + " between nodes")
         return ", ".join(paths)
 
     def rank_bytes(self) -> int:
