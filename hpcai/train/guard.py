@@ -218,10 +218,10 @@ def _share_of(run: TrainingRun, own: Batch, part: int, replayer: int) -> Batch:
 
 def _replay(run: TrainingRun, share: Batch, part: int) -> Hashable:
     """Compute the loss and gradients of data-parallel rank `part`, without a sum over replicas, and return their digests."""
-    replica, (step, x, target, batch) = run.replica, share
-    first = sharding.shard_start(batch, part, replica.mesh.dp.size, shares=replica.shares)
-    micros = steps.cut_micro_batches(x, target, first, replica.micro_batches)
-    _, scale = steps.targets_and_scale(replica, target, batch, step)
+    replica, step = run.replica, share.step
+    first = sharding.shard_start(share.samples, part, replica.mesh.dp.size, shares=replica.shares)
+    micros = steps.cut_micro_batches(share.x, share.target, first, replica.micro_batches)
+    _, scale = steps.targets_and_scale(replica, share.target, share.samples, step)
     with np.errstate(all="ignore"), _seeded(run.options, step, part):
         loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, step)
     return repr(float(loss)), *(verify.digest(replica.gradients.flat[bucket]) for bucket in replica.buckets)

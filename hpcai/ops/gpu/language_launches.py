@@ -96,15 +96,15 @@ class _AttentionKernels(NamedTuple):
         launch(self.x, "attention.cu", f"{name}_{width}", block * blocks, *arrays, *shape, block=block)
 
 
-def _in_f32(*arrays: Array) -> list[Array]:
-    return [x.astype(np.float32, copy=False) for x in arrays]
+def _in_f32(x: Array) -> Array:
+    return x.astype(np.float32, copy=False)
 
 
 @f32_kernel
 def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | None) -> Array:  # noqa: D103
     layout = _side_by_side(x, int(heads))
     if layout.width > WIDTHS[-1]:
-        return rows.attention_into(y, *_in_f32(norms, x), heads, spans)
+        return rows.attention_into(y, norms, _in_f32(x), heads, spans)
     return _AttentionKernels(norms, x, layout, spans).forward(y)
 
 
@@ -114,14 +114,14 @@ def attention_backward_into(  # noqa: D103
 ) -> Array:
     layout = _side_by_side(x, int(heads))
     if layout.width > WIDTHS[-1]:
-        return rows.attention_backward_into(dx, *_in_f32(dy, y, norms, x), heads, spans)
+        return rows.attention_backward_into(dx, _in_f32(dy), _in_f32(y), norms, _in_f32(x), heads, spans)
     return _AttentionKernels(norms, x, layout, spans).backward(dx, dy, y)
 
 
 @f32_kernel
 def gqa_into(y: Array, norms: Array, x: Array, spans: Array | None, window: int, cap: float) -> Array:  # noqa: D103
     if x.shape[3] > WIDTHS[-1]:
-        return gated.gqa_into(y, *_in_f32(norms, x), spans, window, cap)
+        return gated.gqa_into(y, norms, _in_f32(x), spans, window, cap)
     return _AttentionKernels(norms, x, _grouped(x), spans, window, cap).forward(y)
 
 
@@ -130,7 +130,7 @@ def gqa_backward_into(  # noqa: D103
     dx: Array, dy: Array, y: Array, norms: Array, x: Array, spans: Array | None, window: int, cap: float
 ) -> Array:
     if x.shape[3] > WIDTHS[-1]:
-        return gated.gqa_backward_into(dx, *_in_f32(dy, y, norms, x), spans, window, cap)
+        return gated.gqa_backward_into(dx, _in_f32(dy), _in_f32(y), norms, _in_f32(x), spans, window, cap)
     return _AttentionKernels(norms, x, _grouped(x), spans, window, cap).backward(dx, dy, y)
 
 
