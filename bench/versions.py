@@ -11,6 +11,7 @@ bootstrap over pairs.
     allreduce BYTES [symmetric | staged | reached]
                                    f32, in place, as for the other collectives; BYTES may end in K or M; the latter two: an
                                    ordinary array through shared segments, or by cross-memory attach
+    gpu-step MODEL [options]       the host's part of a step of gpt or llama: on this checkout's simulated GPU, which runs no kernel
     decode REQUESTS                64 tokens for each of so many prompts, by a small random gpt on each rank
     torch CALL BYTES               all_reduce, all_gather, reduce_scatter, all_to_all or send of PyTorch's backend
 """
@@ -18,6 +19,7 @@ bootstrap over pairs.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import importlib
 import os
 import random
@@ -112,14 +114,21 @@ class Side:
 
 
 def serve(address: str, kind: str, *options: str) -> None:
-    """Run a rank of a job: time as many calls as each line asks for, until the other end closes."""
-    import numpy as np
-
+    """Run a rank of a job."""
     import hpcai
 
     comm = hpcai.init()
+    if kind == "gpu-step":
+        in_a_gpu_run(comm, partial(answer, comm, address), *options)
+        return
     makers: dict[str, Callable[..., Any]] = {"step": a_step, "decode": a_generation, "torch": a_torch_call}
-    call = makers.get(kind, partial(a_collective, kind))(comm, *options)
+    answer(comm, address, makers.get(kind, partial(a_collective, kind))(comm, *options))
+
+
+def answer(comm: Any, address: str, call: Callable[[], Any]) -> None:
+    """Time as many calls as each line asks for, until the other end closes."""
+    import numpy as np
+
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(address)
     begin = perf_counter()
@@ -157,6 +166,33 @@ def a_step(comm: Any, model: str, *options: str) -> Callable[[], Any]:
     }
     x, y, dataset = step.random_batch(comm, *{"mlp": (128, 0), "gpt": (8, 128)}[model])
     return step.hpcai_side(parse([*shape[model], *options]), comm, x, y, dataset)[0]
+
+
+class Timed(Exception):
+    """Ends a run whose steps have been timed."""
+
+
+def in_a_gpu_run(comm: Any, time_steps: Callable[[Callable[[], Any]], None], model: str, *options: str) -> None:
+    """Start a run of the model's default size, and give its whole step, from the batch to the report, to `time_steps`."""
+    root = Path(__file__).resolve().parents[1]
+    os.environ["STANDIN_DRY"] = "1"
+    sys.path[:0] = [str(root / "tests/standin"), str(root)]
+    importlib.import_module("cupy")
+    from hpcai.train import loop
+    from hpcai.train.options.parser import parse
+
+    def train(run: Any) -> None:
+        for _ in range(3):
+            loop._step(run)
+        time_steps(partial(loop._step, run))
+        raise Timed
+
+    loop._train = train
+    with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(sys.stderr), contextlib.suppress(Timed):
+        text = Path(folder, "text.txt")
+        text.write_text("to be or not to be " * 100_000)
+        flags = [f"--data=text:{text}", f"--model={model}", "--device=cuda", "--steps=1000000", f"--run-dir={folder}/run"]
+        loop.fit(comm.on_root(lambda: parse([*flags, *options])), comm)
 
 
 def a_generation(comm: Any, requests: str) -> Callable[[], Any]:

@@ -15,9 +15,8 @@ from hpcai.compress.codec import Codec
 warnings.filterwarnings("ignore", ".*Grid size")  # Numba warns of each short array
 
 THREADS = 64
-BLOCK = (
-    4 * THREADS
-)  # thread t takes the elements t, t + 64, t + 128 and t + 192, so that loads are coalesced, and writes one byte
+# Thread t takes the elements t, t + 64, t + 128 and t + 192, so that loads are coalesced, and writes one byte.
+BLOCK = 4 * THREADS
 
 
 @cuda.jit
