@@ -11,7 +11,7 @@ bootstrap over pairs.
     allreduce BYTES [symmetric | staged | reached]
                                    f32, in place, as for the other collectives; BYTES may end in K or M; the latter two: an
                                    ordinary array through shared segments, or by cross-memory attach
-    gpu-step MODEL [options]       the host's part of a step of gpt or llama: on this checkout's simulated GPU, which runs no kernel
+    gpu-step MODEL [options]       the host's part of a step of gpt or llama, on a simulated GPU that runs no kernel
     decode REQUESTS                64 tokens for each of so many prompts, by a small random gpt on each rank
     torch CALL BYTES               all_reduce, all_gather, reduce_scatter, all_to_all or send of PyTorch's backend
 """

@@ -167,12 +167,12 @@ def _with_checks(operation: Any, signature: inspect.Signature, rules: list[Rule]
 
 def _trusted(operation: Any, positions: list[tuple[int, str]]) -> Callable[..., Any]:
     first = positions[0][0]
-    by_types: dict[tuple[type, ...], Callable[..., Any]] = {}
+    by_types: dict[tuple[Any, ...], Callable[..., Any]] = {}
 
     def trusted(*args: Any) -> Any:
         if type(args[first]) is np.ndarray:
             return operation(*args)
-        kinds = tuple(map(type, args))
+        kinds = (*map(type, args), getattr(args[first], "dtype", None))
         if (run := by_types.get(kinds)) is None:
             on_device = device.implementation_for(operation, [name for _, name in positions], [args[at] for at, _ in positions])
             run = by_types[kinds] = on_device or operation
@@ -220,13 +220,7 @@ def _make_check(
 
     ranged = [(at, scalar.limit) for at, scalar in scalar_positions if scalar.limit is not None]
     array_positions = [at for at, _ in positions]
-    check_on_gpu = cached_checks.cached(check, cached_checks.Positions(array_positions, shaping_positions, ranged, disjoint))
-    first = array_positions[0]
-
-    def check_anywhere(args: tuple[Any, ...]) -> Any:
-        return check(args) if namespace(args[first]) is np else check_on_gpu(args)
-
-    return check_anywhere, shaping
+    return cached_checks.cached(check, cached_checks.Positions(array_positions, shaping_positions, ranged, disjoint)), shaping
 
 
 def _disjoint_pairs(names: list[str], rules: list[Rule]) -> list[tuple[int, int]]:

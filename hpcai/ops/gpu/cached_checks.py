@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
+
 MAX_CACHED_CALLS = 1024
 """Combinations that the check of one operation caches."""
 
@@ -45,9 +47,12 @@ class _Accepted(NamedTuple):
 def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[[Arguments], Any]:
     """Return a function with the results and errors of `check`, which returns a function if it accepts GPU arrays."""
     arrays, shaping, ranged, _ = positions
+    first_array = arrays[0]
     known: dict[tuple[Any, ...], _Accepted] = {}
 
     def cached_check(args: Arguments) -> Any:
+        if type(args[first_array]) is np.ndarray:
+            return check(args)
         key: list[Any] = [*map(type, args)]
         addresses = {}
         try:

@@ -40,7 +40,7 @@ def kernel(xp: Any, device: int, file: str, name: str) -> Any:
 
     Cost: seconds at the first use of a file on a machine.
     """
-    return _module(xp, file, xp.cuda.Device(device).compute_capability).get_function(name)
+    return _module(xp, file, xp.cuda.Device(device).compute_capability).get_function(name).kernel  # of this device
 
 
 @functools.cache

@@ -49,7 +49,7 @@ def implementation_for(
         )
     from hpcai.ops.gpu.dispatch import implementation
 
-    return implementation(operation)
+    return implementation(operation, next(x.dtype for x in arrays if x is not None))
 
 
 def require_host(title: str, x: Array) -> None:

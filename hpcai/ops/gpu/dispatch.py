@@ -5,7 +5,6 @@ Only this module imports cupy. All other modules ask an array for its library (x
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +12,6 @@ import cupy
 import numpy as np
 from cupyx.scipy import special
 
-from hpcai.core.xp import Array
 from hpcai.ops.gpu import image_launches, language_launches, layer_launches, update_launches  # noqa: F401  (they register their kernels)
 from hpcai.ops.gpu.launches import KERNELS
 from hpcai.ops.reference import codecs, gated, images, layers, rows
@@ -24,15 +22,13 @@ library, erf = cupy, special.erf
 layers.ERF[cupy] = erf
 
 
-@functools.cache
-def implementation(operation: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the function that runs an operation on GPU arrays. An operation without a reference works with any library."""
+def implementation(operation: Callable[..., Any], dtype: np.dtype) -> Callable[..., Any]:
+    """Return the function that runs an operation on GPU arrays. An operation without a reference works with any library.
+
+    dtype: of the operation's first array.
+    """
     name = operation.__name__
     reference = next((getattr(module, name) for module in REFERENCES if hasattr(module, name)), operation)
-    if name not in layer_launches.F32_ONLY:
-        return KERNELS.get(name, reference)
-
-    def by_dtype(first: Array, *more: Any) -> Any:
-        return (reference if first.dtype == np.float64 else KERNELS[name])(first, *more)
-
-    return by_dtype
+    if name in layer_launches.F32_ONLY and dtype == np.float64:
+        return reference
+    return KERNELS.get(name, reference)

@@ -19,13 +19,17 @@ _launch = _Launch()
 
 
 class _Kernel:
-    """A RawKernel that shows its arguments to `check`."""
+    """A RawKernel, or its function for one device, that shows its arguments to `check`."""
 
     def __init__(self, kernel: Any):
         self._kernel = kernel
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._kernel, name)
+
+    @property
+    def kernel(self) -> _Kernel:
+        return _Kernel(self._kernel.kernel)
 
     def __call__(self, grid: Any, block: Any, args: Sequence[Any], **named: Any) -> None:
         _launch.arguments = args
