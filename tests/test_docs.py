@@ -51,6 +51,7 @@ INNER = {
     "nn.sequence.sample_dropout",
     "nn.sequence.seeded",
     "nn.rounding.rounding",
+    "reduce.reducer.taking_foreign_arrays",
     "nn.half.in_16_bits",
     "nn.layers.supports_16_bits",
     "nn.tf32.with_tf32",

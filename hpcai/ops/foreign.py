@@ -61,7 +61,7 @@ class Borrowed:
         assert self._stream is not None
         # With a stream in the interface, cupy would make the host wait.
         view = cupy.asarray(SimpleNamespace(__cuda_array_interface__=interface | {"stream": None}, owner=x))
-        with view.device:  # type: ignore[attr-defined]
+        with _device_of(view):
             _order(cupy, self._stream, cupy.cuda.get_current_stream().ptr)
         return view
 
@@ -70,7 +70,7 @@ class Borrowed:
         cupy = namespace(self.view)
         if cupy is np:
             return
-        with self.view.device:  # type: ignore[attr-defined]
+        with _device_of(self.view):
             current = cupy.cuda.get_current_stream()
             if self._stream is None:
                 current.synchronize()
@@ -80,7 +80,7 @@ class Borrowed:
     @contextlib.contextmanager
     def using(self) -> Iterator[Array]:
         """Yield the view, with its GPU as the current device, and give it back afterwards."""
-        with contextlib.nullcontext() if namespace(self.view) is np else self.view.device:  # type: ignore[attr-defined]
+        with _device_of(self.view):
             yield self.view
         self.give_back()
 
@@ -127,6 +127,11 @@ def as_numpy(value: Any) -> Array:
         return np.asarray(value)
     view = Borrowed(value, writable=False).view if is_foreign(value) else value
     return to_host(view)
+
+
+def _device_of(view: Array) -> Any:
+    """Return a context in which the view's GPU, if it has one, is the current device."""
+    return contextlib.nullcontext() if namespace(view) is np else view.device
 
 
 def _host_view(x: Any, writable: bool) -> Array:

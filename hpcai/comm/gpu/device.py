@@ -66,10 +66,10 @@ class Device:
     def __init__(self, comm: DeviceComm, xp: Any):
         """Collective. xp: the arrays' library."""
         self.comm, self.xp = comm, xp
-        self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport)
         self.peers, self.why = self._attach()
-        refusal = None if self.why in (TURNED_OFF, NOT_SHARED) else self.why
-        self._warn_no_peer_access(votes.first(comm.transport, refusal) or "")
+        refusal = votes.first(comm.transport, None if self.why in (TURNED_OFF, NOT_SHARED) else self.why)
+        self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport, ipc_has_failed=bool(refusal))
+        self._warn_no_peer_access(refusal or "")
         self._node = None if self.peers is None else NodeGpus(self.peers, comm._meet)
         self._last = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
         self._executor = GpuExecutor(comm.transport, xp, self._node, self.mpi_takes_gpus, self._last.event)

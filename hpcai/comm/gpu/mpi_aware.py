@@ -38,9 +38,13 @@ class Support(NamedTuple):
     collectives: bool = False
 
 
-def takes_gpus(transport: Transport) -> bool:
-    """Return whether `is_allowed` on all ranks. Collective."""
-    return votes.all_true(transport, is_allowed(transport))
+def takes_gpus(transport: Transport, ipc_has_failed: bool = False) -> bool:
+    """Return whether `is_allowed` on all ranks. Collective.
+
+    ipc_has_failed: whether CUDA IPC has failed on a node. MPI would try it too, and the trial between nodes says nothing of that.
+    """
+    is_trusted = not ipc_has_failed or os.environ.get("HPCAI_GPU_MPI") == "1"
+    return votes.all_true(transport, is_trusted and is_allowed(transport))
 
 
 def is_allowed(transport: Transport) -> bool:

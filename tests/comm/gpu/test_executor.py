@@ -55,7 +55,7 @@ def let_threads_take_gpus(monkeypatch):
         return started
 
     monkeypatch.setenv("STANDIN_FAULTS", "aware")
-    monkeypatch.setattr(mpi_aware, "takes_gpus", lambda transport: True)
+    monkeypatch.setattr(mpi_aware, "takes_gpus", lambda transport, ipc_has_failed: True)
     for name in ("send", "receive"):
         monkeypatch.setattr(ThreadTransport, name, taking_gpus(getattr(ThreadTransport, name)))
 
