@@ -61,7 +61,7 @@ def strike(rank, phase, at, how):
 
 PLACES = {
     "backward": (step, "cut_micro_batches"),
-    "reducing": (step, "_reduce"),
+    "reducing": (step, "reduce_bucket"),
     "deciding": (step, "decide_step"),
     "decided": (step, "update"),
     "updated": (step, "publish_parameters"),
