@@ -7,7 +7,7 @@ from hpcai.comm.algorithms.schedule import Pacing
 
 def cut_finely(monkeypatch, segment_bytes, depth=3):
     build = table.build
-    monkeypatch.setattr(table, "build", lambda *arguments: build(*arguments[:4], Pacing(segment_bytes, depth)))
+    monkeypatch.setattr(table, "build", lambda *given, **named: build(*given[:4], Pacing(segment_bytes, depth), **named))
     monkeypatch.setattr(table, "RING_MESSAGE_BYTES", segment_bytes)
     monkeypatch.setattr(table, "HALVING_RAIL_BYTES", segment_bytes)
     monkeypatch.setattr(cost_model, "terms", cost_model.terms.__wrapped__)  # what it counts now must not stay in its cache
