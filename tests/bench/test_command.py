@@ -191,10 +191,14 @@ def test_an_mpi_that_ignores_the_fabric_is_warned_of(monkeypatch):
     monkeypatch.setattr(host, "fabrics", lambda: [host.FabricAdapter("InfiniBand", "mlx5_0")])
     monkeypatch.setattr(fabric, "inspect", lambda: fabric.MpiOnHost("", [], has_device_open=False))
     monkeypatch.setattr(run, "ops", types.SimpleNamespace(is_native=lambda: True))
-    (warning,), on_other_rank = nodes.on_nodes("ab", run._setup_warnings)
+
+    def warnings_of(comm):
+        return run._setup_warnings(comm, types.SimpleNamespace(device="cuda"))
+
+    (warning,), on_other_rank = nodes.on_nodes("ab", warnings_of)
     assert "InfiniBand (mlx5_0) is active, but MPI has not opened it" in warning
     assert on_other_rank == [warning]
-    assert nodes.on_nodes("aa", run._setup_warnings) == [[], []]
+    assert nodes.on_nodes("aa", warnings_of) == [[], []]
 
 
 def test_a_forecast_gets_all_arguments(monkeypatch):
