@@ -2,7 +2,8 @@
 
     python -m bench.gpu_counts
 
-The real cupy runs on the simulated GPU of tests/standin, which counts its calls and runs no kernel. `make cupy-wheel` installs it.
+The real cupy runs on the simulated GPU of tests/standin, which counts its calls and runs no kernel.
+`make cupy-wheel` installs cupy.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 import re
 import typing
@@ -18,7 +17,6 @@ from sphinx.util.docutils import SphinxDirective
 
 from hpcai import errors
 from hpcai.comm.algorithms.table import ALGORITHMS
-from hpcai.core.choices import Requirements, allowed
 from hpcai.data.augment import AUGMENTATIONS
 from hpcai.data.sources import SOURCES
 from hpcai.monitor import metrics
@@ -27,7 +25,7 @@ from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.reduce.codec_table import CODECS
 from hpcai.reduce.robust import RULES
 from hpcai.strategies.named import STRATEGIES
-from hpcai.train.options import compatibility, parser, readers
+from hpcai.train.options import parser, readers
 from hpcai.train.options.options import GROUPS, RENAMED, Options
 
 
@@ -35,7 +33,7 @@ def setup(app: Sphinx) -> dict[str, Any]:
     """Called by Sphinx."""
     app.connect("autodoc-process-docstring", _on_docstring)
     app.connect("autodoc-skip-member", _skips)
-    tables = (OptionsTable, EntriesTable, RenamedTable, ExitCodesTable, CostsTable, MetricsTable, DevicesTable)
+    tables = (OptionsTable, EntriesTable, RenamedTable, ExitCodesTable, CostsTable, MetricsTable)
     for directive in tables:
         app.add_directive(directive.name_in_page, directive)
     return {"parallel_read_safe": True}
@@ -158,34 +156,6 @@ def _entry_row(name: str, choice: Any) -> tuple[str, ...]:
         ", ".join(f"`{flag}`" for flag in flags),
         as_markdown(getattr(choice, "source", "")),
     )
-
-
-class DevicesTable(Table):
-    """What runs on GPUs, and what needs the CPU: from the rules that refuse it."""
-
-    name_in_page = "devices"
-    head = ("option", "on GPUs too", "on the CPU only")
-
-    def rows(self) -> list[tuple[str, ...]]:
-        """One for each option that names a row of a table, and one for each other option that needs the CPU."""
-        rows = []
-        for option in ("model", "optimizer", "compress", "strategy"):
-            anywhere, by_reason = [], collections.defaultdict(list)
-            for name, choice in ENTRIES[option].items():
-                names = by_reason[_cpu_reason(choice.requires)] if compatibility.needs_cpu(choice.requires) else anywhere
-                names.append(f"`{name}`")
-            only_cpu = "; ".join(f"{', '.join(names)}: {reason}" for reason, names in by_reason.items())
-            rows.append((f"`--{option}`", ", ".join(anywhere), only_cpu))
-        for conditions, requires in compatibility.RULES:
-            if compatibility.needs_cpu(requires):
-                given = {name: True if value is compatibility.ON else value for name, value in conditions.items()}
-                flags = " with ".join(f"`{compatibility.spelled(name, value)}`" for name, value in given.items())
-                rows.append((flags, "", _cpu_reason(requires)))
-        return rows
-
-
-def _cpu_reason(requires: Requirements) -> str:
-    return as_markdown(allowed(requires["device"]).reason)
 
 
 class RenamedTable(Table):

@@ -140,6 +140,13 @@ def test_every_public_name_is_in_the_reference(listed):
     assert not lacking
 
 
+def test_the_table_of_what_runs_on_gpus_follows_the_rules():
+    import devices
+
+    page = devices.PAGE.read_text()
+    assert page == devices.with_current_table(page), "run python docs/devices.py"
+
+
 def test_makers_are_found():
     names = {name for _, name in makers()}
     assert {"top_k", "error_feedback", "adam", "linear", "gpt", "cosine", "mean_squared_error", "residual"} <= names

@@ -228,7 +228,8 @@ def _no_array(kind: str, x: Any) -> TypeError:
     if foreign.is_on_gpu(x):
         return TypeError(f"{kind} expected a GPU array that cupy can write to, got {name}: {obstacle}")
     reason = f", which numpy cannot write to ({obstacle})" if obstacle else ""
-    advice = "; pass y = np.array(x), which then holds the result" if hasattr(x, "__array__") else ""
+    can_be_copied = hasattr(x, "__array__") and obstacle in ("", foreign.NOT_WRITABLE)
+    advice = "; pass y = np.array(x), which then holds the result" if can_be_copied else ""
     return TypeError(f"{kind} expected a numpy array, got {name}{reason}{advice}")
 
 
@@ -328,6 +329,14 @@ def group_problem(ranks: Any, tag: Any, rank: int, size: int) -> Exception | Non
     if not is_integer(tag) or not 0 <= tag < 1 << 15:
         return ValueError(f"group expected a tag from 0 to 32767, got {tag!r}")
     return None
+
+
+def library_problem(xp: Any) -> Exception | None:
+    """Return the error for a library of a symmetric array that is neither numpy nor cupy, else None."""
+    name = getattr(xp, "__name__", None)
+    if name in ("numpy", "cupy"):
+        return None
+    return TypeError(f"symmetric_empty expected numpy or cupy as xp, got {name or repr(xp)}; view the result by DLPack")
 
 
 def empty_problem(shape: Any, dtype: Any) -> Exception | None:

@@ -228,7 +228,7 @@ class Communicator:
                 has run out.
         Raises: ValueError (negative lengths, 2**40 bytes or more), TypeError (dtype of objects or without bytes).
         """
-        problem = checks.empty_problem(shape, dtype)
+        problem = checks.empty_problem(shape, dtype) or checks.library_problem(xp)
         template = np.broadcast_to(np.empty((), dtype), shape) if problem is None else None  # shape and dtype without the memory
         if (
             xp is not np

@@ -353,7 +353,12 @@ def gradients(
     for i, dy in deferred or later:
         compute = model.layers[i].gradients
         assert compute is not None
-        compute(params[i], grads[i], caches[i], dy)
+        views = grads[i]
+        written = dict(views)
+        compute(params[i], written, caches[i], dy)
+        for key, view in views.items():
+            if written[key] is not view:  # a user's layer has assigned an array of its own
+                view[...] = written[key]
         filled(i)
 
 

@@ -29,6 +29,8 @@ READ_ONLY_FLAG = 1
 DEFAULT_STREAMS = (0, 1)
 """CUDA's legacy default stream has two numbers."""
 
+NOT_WRITABLE = "its library does not export it as writable"
+
 EXPORT_ERRORS = (AttributeError, BufferError, RuntimeError, TypeError, ValueError)
 """Libraries refuse to export an array with any of these."""
 
@@ -137,7 +139,7 @@ def _device_of(view: Array) -> Any:
 def _host_view(x: Any, writable: bool) -> Array:
     view = np.from_dlpack(x)
     if writable and not view.flags.writeable:
-        raise TypeError("its library does not export it as writable")
+        raise TypeError(NOT_WRITABLE)
     return view
 
 

@@ -180,6 +180,15 @@ def test_an_array_that_may_not_be_written_is_refused_on_all_ranks_but_can_be_sen
     assert threads.run(1, send_to_itself, next(iter(arrays.values()))) == [[0, 0]]
 
 
+def test_a_symmetric_array_of_another_library_is_refused_and_the_communicator_goes_on():
+    def program(comm):
+        with pytest.raises(TypeError, match="expected numpy or cupy as xp, got pytest"):
+            comm.symmetric_empty(4, xp=pytest)
+        return comm.allreduce(np.ones(1)).tolist()
+
+    assert threads.run(2, program) == [[2]] * 2
+
+
 def test_a_tensor_of_pytorch():
     torch = pytest.importorskip("torch", minversion="2.9")
 

@@ -172,7 +172,7 @@ def test_missing_gpu_support_is_reported_before_anything_is_written(tmp_path, mo
     monkeypatch.setattr(cupy.cuda.machine, "devices", 0)
     with pytest.raises(UsageError) as caught:
         threads.run(2, lambda comm: fit(options(tmp_path, "--device", "cuda"), comm))
-    assert str(caught.value) == f"--device cuda: {words}; to train on the CPU, take the device cpu"
+    assert str(caught.value) == f"--device cuda: {words}; to train on the CPU, use --device cpu"
     assert not list(tmp_path.iterdir())
     assert run(tmp_path, "--model softmax", 1, "auto", "--device", "auto") == run(tmp_path, "--model softmax", 1, "cpu")
 
@@ -251,7 +251,7 @@ def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_work
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == (
         "hpcai.train: error: --device cuda: cupy cannot be imported (libcudart.so.13: no such file); "
-        "pip install 'cupy-cuda13x[ctk]', or cupy-cuda12x for older drivers; to train on the CPU, take the device cpu\n"
+        "pip install 'cupy-cuda13x[ctk]', or cupy-cuda12x for older drivers; to train on the CPU, use --device cpu\n"
     )
     assert not out.exists()
 

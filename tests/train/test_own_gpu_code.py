@@ -5,12 +5,12 @@ import pytest
 
 import hpcai
 from hpcai import nn
-from hpcai.comm import threads
+from hpcai.comm import job, threads
 from hpcai.errors import DataError, UsageError
 from hpcai.optim import Optimizer
 from hpcai.train.options import compatibility, parser
 from hpcai.train.rehearsal.dry_run import layer_summaries
-from tests import device
+from tests import device, pages
 from tests.ops.test_foreign import WithDlpack
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -51,12 +51,22 @@ def test_a_layer_written_for_cupy_gets_its_sizes_trains_and_predicts(tmp_path, c
     assert [layer.elements for layer in layer_summaries(trained.model, trained.data)] == [8, 8, 2]
 
 
+@pytest.mark.parametrize("assignment", ['grads["gain"][...] =', 'grads["gain"] ='])
+def test_the_layer_of_the_page_learns_however_it_assigns_its_gradient(tmp_path, monkeypatch, cupy, assignment):
+    (program,) = [block.text for block in pages.blocks(pages.DOCS / "how-to/gpu.md") if "nn.Layer" in block.text]
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(job, "default", lambda comm: threads.alone())
+    names = {"__name__": "page"}
+    exec(program.replace('grads["gain"][...] =', assignment), names)
+    assert (names["trained"].parameters["tanh.gain"] != 1).all()
+
+
 def test_a_layer_for_the_other_device_is_refused_by_name(tmp_path, cupy):
     with pytest.raises(UsageError, match=r"layer 'tanh' does not take float32 of shape \(8,\) a sample on a GPU: Implicit"):
         fit(tmp_path, model_with(host_tanh), device="cuda")
     with pytest.raises(UsageError, match="expected an array of cupy from layer 'tanh', got numpy.ndarray"):
         fit(tmp_path, model_with(cupy.asnumpy), device="cuda")
-    with pytest.raises(UsageError, match="layer 'tanh' does not take"):
+    with pytest.raises(UsageError, match="layer 'tanh' does not take .*; code for cupy needs --device cuda"):
         fit(tmp_path, model_with(cupy.tanh))
     assert not list(tmp_path.iterdir())
 

@@ -32,8 +32,10 @@ def library(options: Options, comm: Communicator) -> Any:
     and CPUs round differently, so the replicas would drift apart.
     Raises: UsageError, on all ranks alike, if --device cuda is not possible on some rank.
     """
-    if options.device == "cpu" or compatibility.needing_cpu(options):
+    if options.device == "cpu":
         return np
+    if needing := compatibility.needing_cpu(options):
+        return _take_cpu(comm, f"{needing} needs it")
     xp, problem = np, ""
     try:
         xp = device.gpu(comm.split_by_node().rank)
@@ -44,11 +46,17 @@ def library(options: Options, comm: Communicator) -> Any:
     failure = votes.first(comm, (comm.rank, problem) if problem else None)
     if failure is None:
         return xp
-    if options.device != "cuda":
-        return np
     rank, reason = failure
     where = "" if votes.all_true(comm, problem) else f" on rank {rank}"
-    raise UsageError(f"--device cuda{where}: {reason}; to train on the CPU, take the device cpu")
+    if options.device != "cuda":
+        return _take_cpu(comm, f"no GPU{where}: {reason}")
+    raise UsageError(f"--device cuda{where}: {reason}; to train on the CPU, use --device cpu")
+
+
+def _take_cpu(comm: Communicator, reason: str) -> Any:
+    if comm.rank == 0:
+        print(f"hpcai: --device auto takes the CPU: {reason}", file=sys.stderr)
+    return np
 
 
 def resolve(options: Options, comm: Communicator) -> Options:
@@ -56,8 +64,6 @@ def resolve(options: Options, comm: Communicator) -> Options:
 
     "auto" stays if GPUs can be used: then a user's own model still decides (see setup/data.py).
     """
-    if options.device == "auto" and (needing := compatibility.needing_cpu(options)) and comm.rank == 0:
-        print(f"hpcai: --device auto takes the CPU, which {needing} needs", file=sys.stderr)
     return dataclasses.replace(options, device="cpu") if library(options, comm) is np else options
 
 

@@ -36,9 +36,10 @@ def check(name: str, xp: Any) -> None:
         payload, state = codec.encode(x, codec.init(x))
         decoded = codec.decode(payload, x.size)
     except Exception as error:  # Numba and cupy have errors of their own
+        advice = "a codec for cupy needs --device cuda" if xp is np else "if it is written for numpy, use --device cpu"
         raise UsageError(
             f"--compress {name}: expected a codec that takes {xp.__name__} arrays, got {type(error).__name__}: "
-            f"{one_line(error)}; a codec for cupy needs --device cuda, and one for numpy --device cpu"
+            f"{one_line(error)}; {advice}"
         ) from error
     if not isinstance(payload, tuple) or not all(_is_of(xp, part) and part.flags.c_contiguous for part in payload):
         raise UsageError(

@@ -130,7 +130,10 @@ def _call_or_refuse(problem: str, call: Callable[..., Any], *arguments: Any) -> 
     try:
         return call(*arguments)
     except (TypeError, ValueError, LookupError, AttributeError) as error:
-        raise UsageError(f"{problem}: {' '.join(str(error).split())}") from error
+        reason = " ".join(str(error).split())
+        is_for_cupy = "cupy" in sys.modules and "numpy.ndarray" in reason and all(namespace(x) is np for x in arguments)
+        advice = "; code for cupy needs --device cuda" if is_for_cupy else ""
+        raise UsageError(f"{problem}: {reason}{advice}") from error
 
 
 def synchronize_model(model: Model, initial: Array, comm: Communicator) -> None:

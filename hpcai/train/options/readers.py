@@ -41,7 +41,7 @@ def choice(*words: str) -> Reader:
         if value in words:
             return str(value)
         if word not in words:
-            raise UnknownChoice(did_you_mean(str(value), words))
+            raise UnknownChoice(did_you_mean("cuda" if str(value).lower() == "gpu" else str(value), words))
         return str(word)
 
     return with_description(f"one of {', '.join(words)}", read)

@@ -321,7 +321,7 @@ def _device_for_own_objects(options: Options, dataset: Dataset, ranks: int) -> L
         _check_own_objects(dataclasses.replace(options, device="cuda"), dataset, ranks)
     except UsageError as error:
         _check_own_objects(dataclasses.replace(options, device="cpu"), dataset, ranks)
-        print(f"hpcai: --device auto takes the CPU, since cuda is refused: {error}", file=sys.stderr)
+        print(f"hpcai: --device auto takes the CPU: {error}", file=sys.stderr)
         return "cpu"
     return "cuda"
 

@@ -110,11 +110,16 @@ def test_nodes_of_different_sizes_give_the_same_bits_with_a_trial_and_with_the_c
     assert sum(has_coded for _, has_coded in runs["1"]) == sum(has_coded for _, has_coded in runs["auto"]) == 4
 
 
-def test_arrays_on_a_device_are_coded_on_their_way_through_the_hosts(short, monkeypatch):
+def test_arrays_on_a_gpu_are_sent_plain_beside_coded_host_arrays(short, monkeypatch):
     cupy = device.library("cupy")
-    on_and_off(
-        monkeypatch, 2, lambda comm: device.off(comm.allreduce(device.on(cupy, values("normal", 5000, seed=comm.rank)))).tobytes()
-    )
+
+    def program(comm):
+        x = values("normal", 5000, seed=comm.rank)
+        on_gpu = device.off(comm.allreduce(device.on(cupy, x)))
+        assert on_gpu.tobytes() == comm.allreduce(x).tobytes()
+        return on_gpu.tobytes()
+
+    on_and_off(monkeypatch, 2, program)
 
 
 @pytest.mark.parametrize(
