@@ -118,7 +118,8 @@ class SideStream:
     """The stream of a background thread. Its work overlaps on the GPU with the work of the calling thread."""
 
     def __init__(self) -> None:
-        self._stream: Any = None
+        self._streams: dict[int, Any] = {}  # by device
+        self._unjoined: dict[int, Any] = {}  # the devices whose stream has work
         self._used: list[Any] = []
 
     @contextlib.contextmanager
@@ -132,18 +133,22 @@ class SideStream:
             yield
             return
         start.device.use()
-        if self._stream is None:
-            self._stream = sys.modules["cupy"].cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
-        self._stream.wait_event(start.event)
+        number = start.device.id
+        if number not in self._streams:
+            self._streams[number] = sys.modules["cupy"].cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
+        self._streams[number].wait_event(start.event)
+        self._unjoined[number] = start.device
         self._used.append(used)
-        with self._stream:
+        with self._streams[number]:
             yield
 
     def join(self) -> None:
         """Make this thread's stream wait for all work on the side stream."""
-        if self._stream is not None:
-            sys.modules["cupy"].cuda.get_current_stream().wait_event(self._stream.record())
-            self._used.clear()
+        while self._unjoined:
+            number, device = self._unjoined.popitem()
+            with device:
+                sys.modules["cupy"].cuda.get_current_stream().wait_event(self._streams[number].record())
+        self._used.clear()
 
 
 _cleanups: deque[Callable[[], bool]] = deque()

@@ -185,3 +185,16 @@ def test_calls_that_differ_in_more_are_refused_by_name():
         RankMismatch, match=r"rank 0: allreduce of float32\[3\] op sum .*rank 1: allreduce of float32\[4\] on a GPU"
     ):
         threads.run(2, program)
+
+
+@device.only_standin
+def test_a_background_thread_follows_its_caller_to_another_gpu(monkeypatch):
+    xp = device.library("cupy")
+    monkeypatch.setattr(xp.cuda.machine, "devices", 2)
+
+    def program(comm):
+        comm.iallreduce(np.ones(3)).wait()
+        xp.cuda.Device(1).use()
+        return comm.iallreduce(xp.asarray(np.ones(3))).wait().get().tolist()
+
+    assert threads.run(2, program) == [[2, 2, 2]] * 2
