@@ -117,6 +117,8 @@ class Background:
                 return
             self._error = None
             self._free_caller()
+        with contextlib.suppress(RuntimeError):  # a GPU that has failed does no more work
+            self._side.join()  # the caller may drop the calls' arrays, and reuse their memory
 
     def _free_caller(self) -> None:
         """Let the calling thread make its own calls again."""

@@ -577,7 +577,7 @@ class Communicator:
         """Start a message, and keep it until it has ended, since nothing else may keep its array alive."""
         if type(x) is not np.ndarray and (borrowed := foreign.borrow(x, writable=start in (message.irecv, message.receive))):
             request = BorrowedRequest(self._start_message(start, borrowed.view, peer, lane), borrowed)
-            if start is message.send:  # it has queued a copy
+            if start in (message.send, message.isend):  # a copy may be queued, and the caller may drop the array
                 borrowed.give_back()
             return request
         self.guard.admit(start.__name__)

@@ -52,7 +52,7 @@ class Borrowed:
 
     def _gpu_view(self, writable: bool) -> Array:
         x, cupy = self.original, import_cupy()
-        interface = getattr(x, "__cuda_array_interface__", None)
+        interface = _interface_of(x)
         if writable and (_is_read_only_by_dlpack(x) if interface is None else interface["data"][1]):
             raise TypeError("it is read-only; pass y = cupy.array(x), which then holds the result")
         self._stream = _stream_of(x, interface)
@@ -129,6 +129,14 @@ def as_numpy(value: Any) -> Array:
         return np.asarray(value)
     view = Borrowed(value, writable=False).view if is_foreign(value) else value
     return to_host(view)
+
+
+def _interface_of(x: Any) -> dict[str, Any] | None:
+    """Return the array's `__cuda_array_interface__`; None if it has none."""
+    try:
+        return getattr(x, "__cuda_array_interface__", None)
+    except KeyError:  # PyTorch's error for a dtype that the interface has no name for
+        return None
 
 
 def _device_of(view: Array) -> Any:

@@ -97,6 +97,8 @@ class QueuedSteps:
         self._sums.fill(0)
         self._decision = xp.empty(3, np.float64)
         self._pinned = xp.cuda.alloc_pinned_memory(self._decision.nbytes)
+        for events in self._events:  # an error may end the run before a step's copy to the host
+            streams.keep_after(self, events.ended, self._pinned)
         weights = replica.model.loss.weights
         self._class_weights = None if weights is None else to_library(weights, xp)
 

@@ -1,15 +1,19 @@
 """CUDA errors are raised as such and not as stalls; threads on several GPUs enable peer access or go through the host."""
 
+import gc
 import importlib
+import weakref
+from functools import partial
 from types import SimpleNamespace
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, call
 
 import numpy as np
 import pytest
 
 from hpcai import ops
 from hpcai.comm import threads
-from hpcai.comm.gpu import peers, streams
+from hpcai.comm.gpu import memory, messages, peers, streams
+from hpcai.comm.transport.mpi import ulfm
 from hpcai.core.xp import copy_into
 from hpcai.errors import UsageError
 from tests import device
@@ -107,3 +111,64 @@ def test_a_copy_into_a_strided_host_array(xp):
         x.get(out=out[::2])
     copy_into(out[::2], x)
     assert out.tolist() == [1, 0, 1, 0]
+
+
+@needs_kernels
+def test_the_events_of_a_dropped_communicator_last_until_all_ranks_have_dropped_it(xp):
+    """A slower rank may not have queued its last wait for them yet."""
+
+    def program(comm):
+        part = comm.split(0)
+        part.allreduce(xp.asarray(np.ones(4, np.float32))).get()
+        finished = weakref.ref(part._device.peers.finished.own)
+        for turn in range(2):
+            comm.barrier()
+            if comm.rank == turn:
+                del part
+                gc.collect()
+                streams.run_cleanups()
+            comm.barrier()
+            if (turn, comm.rank) == (0, 1):
+                part._device.peers.finished.wait_on_stream()
+        if comm.rank == 0:
+            streams.run_cleanups()
+        comm.barrier()
+        return finished()
+
+    assert threads.run(2, program) == [None, None]
+
+
+def test_memory_stays_mapped_while_a_kernel_may_use_it():
+    cuda, finished = MagicMock(), SimpleNamespace(done=False)
+    release = partial(peers._release, cuda, np.zeros((2, 1)), 0, [], {1 << 21}, {1 << 22}, finished, None)
+    assert not release()
+    assert not cuda.mock_calls
+    finished.done = True
+    assert release()
+    assert cuda.mock_calls == [call.ipcCloseMemHandle(1 << 21), call.free(1 << 22)]
+
+
+@needs_kernels
+def test_where_ranks_outlive_each_other_no_gpu_waits_for_another(xp, monkeypatch):
+    monkeypatch.setenv(ulfm.ENABLED, "1")
+
+    def program(comm):
+        total = comm.allreduce(xp.asarray(np.ones(2, np.float32))).get().tolist()
+        return total, comm._device.peers, comm.gpu_messages.way_to(1 - comm.rank)
+
+    assert threads.run(2, program) == [([2, 2], None, messages.PIECES)] * 2
+
+
+def test_memory_for_other_ranks_may_come_from_what_cupy_has_cached(xp, monkeypatch):
+    pool, malloc = xp.get_default_memory_pool(), xp.cuda.runtime.malloc
+    xp.empty(4 << 20, np.uint8)
+    cached = pool.total_bytes()
+
+    def scarce(nbytes):
+        if pool.total_bytes() >= cached:
+            raise xp.cuda.runtime.CUDARuntimeError(2)
+        return malloc(nbytes)
+
+    monkeypatch.setattr(xp.cuda.runtime, "malloc", scarce)
+    xp.cuda.runtime.free(memory.allocate(xp, 2 << 20))
+    assert pool.total_bytes() < cached

@@ -77,6 +77,16 @@ def test_arrays_that_a_background_still_uses_keep_their_memory():
     assert not new.get().any()
 
 
+@only_standin
+def test_work_after_an_error_follows_the_gpu_work_of_abandoned_calls():
+    xp, carrier = device.library("cupy"), Background()
+    x = xp.zeros(1000, np.float32)
+    xp.cuda.get_current_stream().synchronize()
+    carrier.start(x.fill, 1)
+    carrier.abandon(ValueError())
+    assert x.get().all()
+
+
 FAULTS = {
     "ipc_open": "mapping of buffer object failed",
     "ipc_event": "mapping of buffer object failed",

@@ -137,6 +137,42 @@ def test_a_call_follows_and_precedes_the_work_of_the_arrays_own_stream(wrap, nam
     threads.run(2, program)
 
 
+@pytest.mark.parametrize("start", ["send", "isend"])
+def test_the_memory_of_an_array_that_is_sent_and_dropped_is_reused_only_after_the_copy(start):
+    xp = device.library("cupy")
+
+    def send_and_drop(comm):
+        own, current = xp.cuda.Stream(non_blocking=True), xp.cuda.Stream(non_blocking=True)
+        memory = xp.asarray(values_of(0))
+        xp.cuda.Device().synchronize()
+        with current:
+            getattr(comm, start)(WithInterface(memory, own), 1)
+        with own:  # as the allocator of the array's library would
+            memory.fill(0)
+        own.synchronize()
+
+    def program(comm):
+        if comm.rank == 0:
+            send_and_drop(comm)
+        comm.barrier()
+        return comm.recv(np.empty((2, 4), np.float32), 0) if comm.rank else None
+
+    np.testing.assert_array_equal(threads.run(2, program)[1], values_of(0))
+
+
+class WithoutTypestr(WithDlpack):
+    """As a tensor of PyTorch whose dtype the interface has no name for."""
+
+    @property
+    def __cuda_array_interface__(self):
+        raise KeyError("bfloat16")
+
+
+def test_an_array_whose_dtype_the_interface_lacks_comes_by_dlpack():
+    memory = device.library("cupy").asarray(np.ones(4, bfloat16))
+    assert foreign.Borrowed(WithoutTypestr(memory)).view.data.ptr == memory.data.ptr
+
+
 @device.only_standin
 def test_the_host_does_not_wait_for_a_named_stream():
     xp = device.library("cupy")

@@ -24,6 +24,7 @@ from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
 from hpcai.comm.guard import CallGuard
 from hpcai.comm.protocols import SplittableComm
 from hpcai.comm.runner import Runner, call_of
+from hpcai.comm.transport.mpi import ulfm
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import address
@@ -83,6 +84,8 @@ class Device:
         node = comm.transport if comm.shares_memory else comm.runner.node_transport
         if node is None or not (comm.shares_memory or comm.runner.memory is not None):
             return None, NOT_SHARED
+        if ulfm.enabled():  # nothing ends a stream's wait for an event whose process has died
+            return None, "under ULFM a GPU might wait forever for a failed rank"
         node_peers, why = peers.attach(node, self.xp)
         if node_peers is not None and not comm.shares_memory and node_peers.segments() is None:  # schedules need them
             return None, node_peers.refusal

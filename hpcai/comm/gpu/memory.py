@@ -1,4 +1,4 @@
-"""GPU memory by its addresses: what transports get, and copies."""
+"""GPU memory by its addresses: what transports get, allocations, and copies."""
 
 from __future__ import annotations
 
@@ -21,6 +21,16 @@ class DeviceBytes:
     def of(cls, x: Array) -> DeviceBytes:
         """Return the memory of a contiguous GPU array."""
         return cls(device.address(x), x.nbytes, x)
+
+
+def allocate(xp: Any, nbytes: int) -> int:
+    """Return the address of an allocation outside cupy's pool, which other processes can map. Raises: CUDARuntimeError."""
+    runtime = xp.cuda.runtime
+    try:
+        return int(runtime.malloc(nbytes))
+    except runtime.CUDARuntimeError:  # the pool gives up its unused memory only for its own allocations
+        xp.get_default_memory_pool().free_all_blocks()
+        return int(runtime.malloc(nbytes))
 
 
 def copy(xp: Any, to: int, source: int, nbytes: int, stream: Any = None) -> None:

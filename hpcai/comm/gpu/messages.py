@@ -26,6 +26,7 @@ import numpy as np
 from hpcai.comm.gpu import memory, mpi_aware, pinned, slots, streams
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Pending, Transport, start_channel, start_expected
+from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import progress_in_background
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.text import one_line
@@ -60,6 +61,8 @@ class GpuMessages:
         if peer == self.transport.rank:
             return LENT
         if not self._is_on_node(peer) or peer in self.refusing or os.environ.get("HPCAI_REACH") == "0":
+            return PIECES
+        if ulfm.enabled():  # nothing ends a stream's wait for an event whose process has died
             return PIECES
         return LENT if isinstance(self.transport, ThreadTransport) else OFFERED
 

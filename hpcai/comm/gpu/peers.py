@@ -132,7 +132,8 @@ class Peers:
         self._segments: GpuBlock | None = None
         self._asked_segments = False
         events = [] if self.one_process else [*self.ready.others, *self.finished.others]
-        leave = partial(_release, self.cuda, board, transport.rank, events, self._mapped, self._own, self.pool.blocks)
+        kept = self.pool.blocks, self.ready.own
+        leave = partial(_release, self.cuda, board, transport.rank, events, self._mapped, self._own, self.finished.own, kept)
         weakref.finalize(self, streams.defer_cleanup, leave).atexit = False
         self.refusal = ""
 
@@ -216,7 +217,7 @@ class Peers:
         own, mapped, own_rank = [0], list[int](), self.transport.rank
 
         def allocate_own() -> int | bytes:
-            own[0] = self.cuda.malloc(stride)
+            own[0] = memory.allocate(self.xp, stride)
             return own[0] if self.one_process else self.cuda.ipcGetMemHandle(own[0])
 
         def map_peers(names: list[Any]) -> GpuBlock:
@@ -241,6 +242,7 @@ class Peers:
         return block
 
     def _give_back(self, numbers: Sequence[int]) -> None:
+        streams.synchronize(self.finished.own, self.transport, "its last collective")  # which may still use these blocks
         addresses = [address for number in numbers for address in self.pool.blocks[number].addresses]
         self._free(
             [address for address in addresses if address in self._mapped],
@@ -265,11 +267,16 @@ class _GpuArrayOwner:
         self.peers = peers
 
 
-def _release(cuda: Any, board: Array, rank: int, events: list[int], mapped: set[int], own: set[int], blocks: object) -> bool:
-    """Unmap the peers' memory of a collected communicator, and free its own. Return False while peers may still map it.
+def _release(
+    cuda: Any, board: Array, rank: int, events: list[int], mapped: set[int], own: set[int], finished: Any, kept: object
+) -> bool:
+    """Unmap the peers' memory of a collected communicator, and free its own. Return False while any rank may still use it.
 
-    blocks: are kept until then, since queued kernels may read their tables.
+    finished: the event after this rank's last kernel on the peers' memory.
+    kept: lives until then, as `finished` does. Kernels read the blocks' tables, and a wait for a destroyed event is undefined.
     """
+    if not finished.done:
+        return False
     while events:
         cuda.eventDestroy(events.pop())
     while mapped:

@@ -12,6 +12,8 @@ import threading
 from collections import defaultdict, deque
 from typing import Any, NamedTuple
 
+from hpcai.comm.gpu import memory
+
 SMALLEST_BYTES, BLOCK_BYTES = 1 << 14, 2 << 20
 """A slot's size is a power of two from SMALLEST_BYTES. Small slots share an allocation of BLOCK_BYTES, the driver's page."""
 
@@ -87,7 +89,7 @@ def take(xp: Any, nbytes: int) -> MessageSlot:
         free_list = _free[xp.cuda.get_device_id(), size]
         if not free_list:
             allocated_bytes = max(size, BLOCK_BYTES)
-            allocation = xp.cuda.runtime.malloc(allocated_bytes)
+            allocation = memory.allocate(xp, allocated_bytes)
             for offset in range(0, allocated_bytes, size):
                 _by_address[allocation + offset] = slot = MessageSlot(allocation, offset, free_list)
                 free_list.append(slot)

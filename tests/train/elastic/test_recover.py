@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import sys
 from types import SimpleNamespace
 
 import numpy as np
@@ -10,6 +11,7 @@ import pytest
 
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE, why_not
 from hpcai.errors import UsageError
+from tests import device
 from tests.command import start
 from tests.train.elastic.runs import FLAGS, parameters, struck, ulfm
 from tests.train.test_loop import options, train
@@ -60,6 +62,20 @@ def test_where_ranks_share_no_memory_it_costs_nothing_either(tmp_path, undisturb
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["ranks"] == 2 + more + strikes.count("3 reducing")
     assert "Traceback" not in err
+
+
+@ulfm
+@device.only_standin
+@pytest.mark.parametrize("per_node", ["3", "2"])
+def test_a_rank_dies_while_its_gpu_still_has_work(tmp_path, per_node):
+    """Its GPU is late, and has not begun the all-gather of the step before."""
+    flags = ["--zero", "1", "--steps", "6"]
+    train(1, options(tmp_path, *FLAGS, *flags, run="undisturbed"))
+    path = os.pathsep.join([device.STANDIN, *sys.path])
+    variables = {"PYTHONPATH": path, "STANDIN_LATE_S": "2", "HPCAI_RANKS_PER_NODE": per_node}
+    code, err = struck(tmp_path, "1 backward 3", *flags, "--device", "cuda", ranks=3, **variables)
+    assert code == 0, err
+    np.testing.assert_allclose(parameters(tmp_path / "run"), parameters(tmp_path / "undisturbed"), rtol=1e-9, atol=1e-11)
 
 
 @ulfm
