@@ -172,3 +172,21 @@ def test_memory_for_other_ranks_may_come_from_what_cupy_has_cached(xp, monkeypat
     monkeypatch.setattr(xp.cuda.runtime, "malloc", scarce)
     xp.cuda.runtime.free(memory.allocate(xp, 2 << 20))
     assert pool.total_bytes() < cached
+
+
+@needs_kernels
+def test_a_block_is_freed_only_after_its_last_collective(xp, monkeypatch):
+    monkeypatch.setattr("hpcai.comm.transport.shared_memory.pool.POOL_BYTES", 0)
+    free, were_finished = peers.Peers._free, []
+
+    def noted(self, *arguments):
+        were_finished.append(self.finished.own.done)
+        free(self, *arguments)
+
+    def program(comm):
+        comm.allreduce(comm.symmetric_empty(4, np.float32, xp))
+        comm.symmetric_empty(2 << 20, np.float32, xp)  # too long for the dropped block
+
+    monkeypatch.setattr(peers.Peers, "_free", noted)
+    threads.run(2, program)
+    assert were_finished == [True, True]
