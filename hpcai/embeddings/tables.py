@@ -23,6 +23,7 @@ from hpcai.core.xp import Array
 from hpcai.embeddings.checkpoints import TableCheckpoints, TableShard
 from hpcai.embeddings.exchange import exchange_rows, require_same
 from hpcai.errors import CheckpointError, HpcaiError, NonFiniteError, UsageError
+from hpcai.ops import foreign
 from hpcai.ops.random import generator
 from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS, Optimizer, sgd
 
@@ -116,7 +117,8 @@ class Embeddings:
         """Return copies of the rows with these ids.
 
         Args:   ids: for some of the tables, an array of integers of any shape. Ranks may give other tables and shapes, or none.
-        Returns: for each of these tables an array of the ids' shape, with a further axis for the columns.
+                The tables are in host memory, to which arrays on a GPU are copied.
+        Returns: for each of these tables a numpy array of the ids' shape, with a further axis for the columns.
         Raises: UsageError (an unknown table, an id that is no row).
         Cost:   an all-to-all of counts and two exchanges for all tables together; each distinct id and its row travel once.
         """
@@ -327,7 +329,7 @@ def _is_dtype(given: Any, kind: type) -> bool:
 
 def _as_array(argument: str, given: Any, kinds: str, expected: str) -> Array:
     try:
-        array = np.asarray(given)
+        array = foreign.as_numpy(given)
     except (TypeError, ValueError, RuntimeError) as error:  # RuntimeError: PyTorch's, for a tensor that requires a gradient
         raise UsageError(f"{argument}: expected an array of {expected}, got {type(given).__name__} ({error})") from None
     if array.size and array.dtype.kind not in kinds:

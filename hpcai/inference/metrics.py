@@ -77,10 +77,11 @@ class MetricAccumulator:
         """Count the predictions y, (b, outputs), of a batch with these targets, if it has any."""
         if target is None:
             return
-        y, target = to_host(y), to_host(target)
+        target = to_host(target)
         self.weight += weights_of(self.loss, target)
         if not self.predicts or not len(y):
             return
+        y = to_host(y)  # only here, since a language model's logits are large
         if self.counts is not None and target.ndim == 1 and y.shape == (len(target), self.classes):
             self._count(np.asarray(y).argmax(1), target)
         elif not self.classes and len(y) == len(target) and y.size == target.size:

@@ -15,7 +15,7 @@ from hpcai import ops
 from hpcai.comm.protocols import Collectives
 from hpcai.core.choices import Choice
 from hpcai.core.text import did_you_mean
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.ops import signature
 from hpcai.ops.signature import takes
@@ -121,7 +121,8 @@ def _by_sorting(name: str, f: int) -> Reducer:
         dropped = min(f, (size - 1) // 2)
         for start in range(0, x.size, length):
             segment = x[start : start + length]
-            padded = segment if segment.size % size == 0 else np.concatenate([segment, np.zeros(-segment.size % size, x.dtype)])
+            missing = -segment.size % size
+            padded = np.concatenate([segment, namespace(x).zeros(missing, x.dtype)]) if missing else segment
             rows = comm.alltoall(padded.reshape(size, -1))
             first, *others = _sorted_rows(rows)[dropped : size - dropped]
             with np.errstate(all="ignore"):

@@ -24,7 +24,7 @@ from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.levels import Levels
 from hpcai.comm.votes import all_true, any_true, distinct
-from hpcai.core.xp import Array, to_host
+from hpcai.core.xp import Array, copy_into, namespace, to_host
 from hpcai.errors import RankMismatch, SilentCorruption
 
 FURTHER_SHIFTS = (2, 0, 1)
@@ -246,10 +246,14 @@ class Verified:
         return levels._replace(node=node, rail=rail, phase=phase)
 
     def allreduce(self, x: Array, op: str = "sum", *, algorithm: str = "auto") -> Array:
-        """Reduce a C-contiguous numpy array in place, in the order of the ranks, and return it. Collective.
+        """Reduce a C-contiguous array in place, in the order of the ranks, and return it. Collective.
 
         op: "sum", "mean" (of floating-point numbers), "max" or "min". algorithm: is ignored.
+        A cupy array is reduced in a copy in host memory, where the digests are computed.
         """
+        if namespace(x) is not np and x.flags.c_contiguous:
+            copy_into(x, self.allreduce(to_host(x), op))
+            return x
         if not isinstance(x, np.ndarray) or not x.flags.c_contiguous or not x.flags.writeable:
             raise ValueError("Verified.allreduce expected a writeable, C-contiguous numpy array")
         if op not in _FOLDS or (op == "mean" and x.dtype.kind in "biu"):

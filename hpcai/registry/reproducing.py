@@ -133,6 +133,9 @@ def _differences(card: Mapping[str, Any], meta: Mapping[str, Any], overrides: Ma
     before = {**(card["versions"] or {}), "vector instructions": (card["machine"] or {}).get("lanes")}
     now = {**current["versions"], "vector instructions": current["machine"]["lanes"]}
     differences += [f"{name} {now.get(name, 'none')} (was {before[name]})" for name in before if before[name] != now.get(name)]
+    gpu_before, gpu_now = ((run["machine"] or {}).get("gpu", "none") for run in (card, meta["provenance"]))
+    if gpu_before != gpu_now:
+        differences.append(f"the GPU: {gpu_now} (was {gpu_before})")
     if card["code"] and current["code"] != card["code"]:
         code = current["code"] or {"commit": "no commit", "changes": ""}
         differences.append(

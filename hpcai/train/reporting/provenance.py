@@ -15,6 +15,7 @@ from typing import Any
 from hpcai.core import strict_json
 from hpcai.core.version import __version__
 from hpcai.ops import native
+from hpcai.ops.gpu import device
 from hpcai.train.options.options import Options
 
 PACKAGES = ("numpy", "mpi4py", "numba", "ml_dtypes", "threadpoolctl", "cupy", "torch")
@@ -27,7 +28,18 @@ GIT_S = 5.0
 def for_options(options: Options) -> dict[str, Any]:
     """Return the provenance of a run with these options, as JSON. Only a run's first call takes time."""
     option_values = json.loads(strict_json.dumps(dataclasses.asdict(options)))
-    return {"options": option_values} | surroundings()
+    recorded = {"options": option_values} | surroundings()
+    if options.device == "cuda":
+        recorded["machine"] = recorded["machine"] | {"gpu": _gpu()}
+    return recorded
+
+
+def _gpu() -> str:
+    """Describe the current GPU and its libraries, on which the last bits of products depend."""
+    cupy = device.import_cupy()
+    runtime = cupy.cuda.runtime
+    name = runtime.getDeviceProperties(runtime.getDevice())["name"].decode()
+    return f"{name} with cupy {cupy.__version__} for CUDA {runtime.runtimeGetVersion() // 1000}"
 
 
 @functools.cache
