@@ -183,14 +183,16 @@ def new_replica(
     cut: Cut = None,
     base: BaseModel | None = None,
     bucket_bytes: int | None = None,
+    gpu: int | None = None,
 ) -> Replica:
     """Build a fresh replica. Together all replicas form the same model on any mesh. Collective.
 
     cut: between the pipeline's stages; None: from measured times. base: that of this rank's former replica, which is then not
     read again. bucket_bytes: the size with which the run has trained between nodes so far, if any.
+    gpu: the number of this rank's GPU; None: the ranks of a node take them in turn.
     Raises: UsageError if model and mesh are incompatible.
     """
-    mesh, xp = parts.build_mesh(options, comm), device.library(options, comm)
+    mesh, xp = parts.build_mesh(options, comm), device.library(options, comm, gpu)
     storage = np.dtype(DTYPES[options.dtype])
     dtype = np.dtype(np.float32) if options.dtype in rounding.STORAGE else storage
     split = tensor.split(mesh.tp)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import sys
 from typing import Any
 
@@ -25,11 +26,11 @@ there.
 ARRAYS = ("x_train", "y_train", "x_test", "y_test", "x_validation", "y_validation", "sample_weights")
 
 
-def library(options: Options, comm: Communicator) -> Any:
+def library(options: Options, comm: Communicator, gpu: int | None = None) -> Any:
     """Return this rank's array library, numpy or cupy, and make the rank's device the current one. Collective.
 
     The ranks of a node take its visible devices in turn. With --device auto, all ranks take numpy if any rank has no GPU: GPUs
-    and CPUs round differently, so the replicas would drift apart.
+    and CPUs round differently, so the replicas would drift apart. gpu: the number of this rank's GPU, if it is not its turn.
     Raises: UsageError, on all ranks alike, if --device cuda is not possible on some rank.
     """
     if options.device == "cpu":
@@ -38,7 +39,7 @@ def library(options: Options, comm: Communicator) -> Any:
         return _take_cpu(comm, f"{needing} needs it")
     xp, problem = np, ""
     try:
-        xp = device.gpu(comm.split_by_node().rank)
+        xp = device.gpu(comm.split_by_node().rank if gpu is None else gpu)
         if any("bf16" in str(value) for value in (options.dtype, options.pulls, options.compress, options.compress_layers)):
             problem = device.bf16_problem()
     except UsageError as error:
@@ -57,6 +58,28 @@ def _take_cpu(comm: Communicator, reason: str) -> Any:
     if comm.rank == 0:
         print(f"hpcai: --device auto takes the CPU: {reason}", file=sys.stderr)
     return np
+
+
+def gpu_after_failure(options: Options, comm: Communicator, joins: bool) -> int | None:
+    """Return the number of this rank's GPU on a changed set of ranks; None on CPUs. Collective.
+
+    A survivor keeps the GPU that holds its state. A rank that joins keeps its own if that is free, and else takes the first free
+    one. Survivors come first in `comm`.
+    """
+    if options.device == "cpu":
+        return None
+    node, taken = comm.split_by_node(), list[int]()
+    for current, is_new in node.allgather_object((_current_gpu(), joins)):
+        first_free = next(number for number in itertools.count() if number not in taken)
+        taken.append(first_free if is_new and current in taken else current)
+    return taken[node.rank]
+
+
+def _current_gpu() -> int:
+    try:
+        return int(device.import_cupy().cuda.runtime.getDevice())
+    except (UsageError, RuntimeError):  # `library` reports it on all ranks
+        return 0
 
 
 def resolve(options: Options, comm: Communicator) -> Options:

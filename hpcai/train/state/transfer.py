@@ -17,6 +17,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import PersistentArray
+from hpcai.train.builders import device
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica, new_replica
 
@@ -30,7 +31,9 @@ def rebuild_replica(
     decided: the last decided step. joined: whether any ranks join. Raises: RankFailed.
     """
     base = None if old is None else old.base
-    fresh = new_replica(options_for_ranks(options, comm.size), dataset, comm, base=base, bucket_bytes=_bucket_bytes(old, comm))
+    gpu = device.gpu_after_failure(options, comm, joins=old is None)
+    bucket_bytes = _bucket_bytes(old, comm)
+    fresh = new_replica(options_for_ranks(options, comm.size), dataset, comm, base=base, bucket_bytes=bucket_bytes, gpu=gpu)
     carry_over(old, fresh, alive)
     if joined:
         broadcast_state(fresh)

@@ -1,0 +1,45 @@
+"""After a failure survivors keep their GPUs, and a spare or a new rank takes a free one, with its part of the state."""
+
+import json
+import os
+import sys
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.train.builders.device import gpu_after_failure
+from tests import device
+from tests.train.elastic.runs import FLAGS, parameters, struck, ulfm
+from tests.train.test_loop import options, train
+
+
+@device.only_standin
+@pytest.mark.parametrize(
+    ("survivors", "joining", "expected"),
+    [([0, 2, 3], [], [0, 2, 3]), ([0, 3], [0, 0], [0, 3, 1, 2]), ([0, 2], [3], [0, 2, 3]), ([1, 1], [0], [1, 1, 0])],
+)
+def test_survivors_keep_their_gpus_and_replacements_take_free_ones(tmp_path, monkeypatch, survivors, joining, expected):
+    cupy = device.library("cupy")
+    monkeypatch.setattr(cupy.cuda.machine, "devices", 4)
+    current, chosen = survivors + joining, options(tmp_path, "--device", "cuda")
+
+    def program(comm):
+        with cupy.cuda.Device(current[comm.rank]):
+            return gpu_after_failure(chosen, comm, joins=comm.rank >= len(survivors))
+
+    assert threads.run(len(current), program) == expected
+
+
+@ulfm
+@device.only_standin
+@pytest.mark.parametrize(("elastic", "spares"), [("shrink", 1), ("grow", 0)])
+def test_a_replacement_on_a_gpu_gives_the_parameters_of_an_undisturbed_run(tmp_path, elastic, spares):
+    flags = ["--zero", "1", "--steps", "6"]
+    train(1, options(tmp_path, *FLAGS, *flags, run="undisturbed"))
+    flags += ["--device", "cuda", "--spare-ranks", str(spares), "--stall-timeout", "60"]
+    variables = {"PYTHONPATH": os.pathsep.join([device.STANDIN, *sys.path]), "STANDIN_DEVICES": "3"}
+    code, err = struck(tmp_path, "1 backward 3", *flags, ranks=3 + spares, elastic=elastic, **variables)
+    assert code == 0, err
+    assert json.loads((tmp_path / "run" / "summary.json").read_text())["ranks"] == 3
+    np.testing.assert_allclose(parameters(tmp_path / "run"), parameters(tmp_path / "undisturbed"), rtol=1e-9, atol=1e-11)
