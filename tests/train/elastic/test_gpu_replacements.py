@@ -9,6 +9,9 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.train.builders.device import gpu_after_failure
+from hpcai.train.replica import new_replica
+from hpcai.train.setup.data import load_local
+from hpcai.train.state.transfer import rebuild_replica
 from tests import device
 from tests.train.elastic.runs import FLAGS, parameters, struck, ulfm
 from tests.train.test_loop import options, train
@@ -29,6 +32,21 @@ def test_survivors_keep_their_gpus_and_replacements_take_free_ones(tmp_path, mon
             return gpu_after_failure(chosen, comm, joins=comm.rank >= len(survivors))
 
     assert threads.run(len(current), program) == expected
+
+
+@device.only_standin
+def test_a_survivor_s_replica_is_rebuilt_on_its_gpu(tmp_path, monkeypatch):
+    monkeypatch.setattr(device.library("cupy").cuda.machine, "devices", 3)
+    chosen = options(tmp_path, "--device", "cuda", "--model", "softmax")
+    dataset = load_local(chosen)
+
+    def program(comm):
+        old = new_replica(chosen, dataset, comm)
+        if (survivors := comm.split(None if comm.rank == 1 else 0)) is None:
+            return None
+        return rebuild_replica(chosen, dataset, survivors, old, {0, 2}, old.decided, joined=False).params.device.id
+
+    assert threads.run(3, program) == [0, None, 2]
 
 
 @ulfm
