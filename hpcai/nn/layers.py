@@ -430,7 +430,9 @@ def dims(count: int) -> Callable[[Compute], Compute]:
 
 def buffer(shape: tuple[int, ...], like: Array, dtype: Any = None) -> Array:
     """Return an uninitialised array for a result; dtype: None means that of `like`. See memory.py."""
-    return memory.empty(shape, like.dtype if dtype is None else dtype, namespace(like))
+    dtype = like.dtype if dtype is None else dtype
+    xp = namespace(like)
+    return memory.empty(shape, dtype) if xp is np else xp.ndarray(shape, dtype)
 
 
 def widened(x: Array) -> Array:

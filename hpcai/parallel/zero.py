@@ -74,6 +74,9 @@ class WholeGradients:
     def __init__(self, model: Model, flat: Array):
         self.model, self.flat = model, flat
         self.views = per_layer(model, flat)
+        self._names = [
+            {key: f"{layer.shares_parameters_with or layer.name}.{key}" for key in layer.parameters} for layer in model.layers
+        ]
         self.written: set[str] = set()
         self._scratch = flat[:0]
         self._adding: list[tuple[Array, Array]] = []
@@ -84,9 +87,7 @@ class WholeGradients:
 
     def __getitem__(self, i: int) -> Params:
         """Return the arrays into which layer i's gradients are written."""
-        names = {
-            key: f"{self.model.layers[i].shares_parameters_with or self.model.layers[i].name}.{key}" for key in self.views[i]
-        }
+        names = self._names[i]
         again = [key for key in names if names[key] in self.written]
         self.written.update(names.values())
         if not again:

@@ -22,7 +22,7 @@ from hpcai.comm.background import Deferred
 from hpcai.comm.gpu import memory, streams
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.errors import NonFiniteError
-from hpcai.ops.gpu import update_launches
+from hpcai.ops.gpu import cached_checks, update_launches
 from hpcai.optim.optimizers import ELEMENTWISE
 from hpcai.optim.scale import DeviceScale
 from hpcai.strategies import sharded
@@ -91,6 +91,8 @@ class QueuedSteps:
         self._base = get_state(replica.state, sharded.Sharded)
         self._mixed = find_state(replica.state, Mixed)
         self._pending: _Pending | None = None
+        self._is_builtin = not own_name.is_own(options.model or "")
+        self._checked_forms: set[tuple[Any, ...]] = set()
         self._events = [_Events(*(xp.cuda.Event() for _ in _Events._fields)) for _ in range(2)]
 
         self._sums = replica.role.group.symmetric_empty(3, np.float64, xp)
@@ -179,7 +181,11 @@ class QueuedSteps:
         replica, mesh, batch = self._replica, self._replica.mesh, step.batch
         _, scale = steps.targets_and_scale(replica, batch.target, batch.samples, batch.step)
         waiting = [] if self._norm_narrows else list(range(len(replica.buckets)))
-        loss = steps.forward_and_backward(replica, batch, scale, waiting)
+        form = batch.x.shape, batch.x.dtype, batch.target.shape, batch.target.dtype
+        with cached_checks.repeating(form in self._checked_forms):
+            loss = steps.forward_and_backward(replica, batch, scale, waiting)
+        if self._is_builtin:  # a user's layers may call other operations in each step
+            self._checked_forms.add(form)
         self._sums[LOSS] = loss if mesh.tp.rank == 0 else 0.0  # tensor-parallel ranks all have the sum
         if replica.model.loss.is_weighted:
             counts = mesh.tp.rank == 0 and mesh.pp.rank == 0  # all ranks of a model have the same targets

@@ -122,7 +122,6 @@ def test_backward(name):
             "unembedding": {("dy", "not contiguous")},
             "conv2d": {("dy", "not contiguous")},
             "product_gelu": {("weight", "overlaps dy")},
-            "group_norm": {("weight", "overlaps dy"), ("bias", "overlaps dy")},  # written after dy is read
         }.get(name, set())
         skip = A_PART | {(key, f"overlaps {other}") for key in grads for other in grads} | {(key, "0-d") for key in grads}
         tried = {key: value for key, value in grads.items() if (name, key) != ("product_gelu", "bias")}  # which numpy copies

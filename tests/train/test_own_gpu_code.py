@@ -1,11 +1,14 @@
 """A user's own layers, optimizers and data on GPUs, and the choice of --device auto."""
 
+import itertools
+
 import numpy as np
 import pytest
 
 import hpcai
-from hpcai import nn
+from hpcai import nn, ops
 from hpcai.comm import job, threads
+from hpcai.core.xp import namespace
 from hpcai.errors import DataError, UsageError
 from hpcai.optim import Optimizer
 from hpcai.train.options import compatibility, parser
@@ -69,6 +72,17 @@ def test_a_layer_for_the_other_device_is_refused_by_name(tmp_path, cupy):
     with pytest.raises(UsageError, match="layer 'tanh' does not take .*; code for cupy needs --device cuda"):
         fit(tmp_path, model_with(cupy.tanh))
     assert not list(tmp_path.iterdir())
+
+
+def test_a_users_layer_is_checked_in_every_step(tmp_path, cupy):
+    passes = itertools.count()
+
+    def relu(x):
+        is_late = len(x) == 8 and next(passes) == 2
+        return ops.relu_into(namespace(x).empty_like(x[1:] if is_late else x), x)
+
+    with pytest.raises(ValueError, match="relu_into"):
+        fit(tmp_path, model_with(relu), device="cuda")
 
 
 def optimizer_of(library):

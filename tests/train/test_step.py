@@ -98,10 +98,10 @@ def test_every_forward_gets_the_number_of_its_first_sample_and_the_step(tmp_path
     """Each sample's first feature is its number in the global batch; 30 in grains of 4 or 8 leave a short one."""
     chosen, seen, inner = options(tmp_path, "--batch", str(BATCH), "--model", "softmax", *flags.split()), [], models.forward
 
-    def forward(model, params, caches, x, span=models.ALL, moment=None, target=None):
+    def forward(model, params, caches, x, span=models.ALL, moment=None, target=None, spans=None):
         if moment is not None and len(x):
             seen.append((moment.step, moment.first, round(float(x[0, 0])), len(x)))
-        return inner(model, params, caches, x, span, moment, target)
+        return inner(model, params, caches, x, span, moment, target, spans)
 
     monkeypatch.setattr(models, "forward", forward)
 

@@ -1,12 +1,16 @@
 """Checks an operation's arguments on a GPU once for each combination of types, dtypes and shapes.
 
 The host must launch kernels faster than the GPU runs them. So a call like an earlier one is checked only for what changes from
-step to step: the arrays' addresses, and the values of scalars with a range.
+step to step: the arrays' addresses, and the values of scalars with a range. A built-in model's pass over a batch of a known shape
+is not checked at all (`repeating`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
+from operator import attrgetter, mod
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -34,60 +38,78 @@ class _Accepted(NamedTuple):
     """What is left to check of a call like an accepted one.
 
     run: the function that runs it.
-    itemsizes: (position, itemsize) of each array.
-    conflicts: (position, other position, lowest, highest, may_be_same): two arrays overlap if the second's address minus the
-    first's is between lowest and highest.
+    itemsizes: of the arrays that are given, in their order.
+    conflicts: (first, second, lowest, highest, may_be_same), with numbers in that order: two arrays overlap if the second's
+        address minus the first's is between lowest and highest.
     """
 
     run: Callable[..., Any]
-    itemsizes: list[tuple[int, int]]
+    itemsizes: list[int]
     conflicts: list[tuple[int, int, int, int, bool]]
+
+
+_is_repeated = ContextVar("is_repeated", default=False)
+_form = attrgetter("dtype", "shape", "strides")
+_address = attrgetter("data.ptr")
+
+
+@contextlib.contextmanager
+def repeating(is_repeated: bool) -> Iterator[None]:
+    """If `is_repeated`, do not check this thread's GPU calls within the context: they have passed before, with equal shapes."""
+    token = _is_repeated.set(is_repeated)
+    try:
+        yield
+    finally:
+        _is_repeated.reset(token)
 
 
 def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[[Arguments], Any]:
     """Return a function with the results and errors of `check`, which returns a function if it accepts GPU arrays."""
-    arrays, shaping, ranged, _ = positions
-    first_array = arrays[0]
+    array_positions, shaping, ranged, _ = positions
+    first_array = array_positions[0]
     known: dict[tuple[Any, ...], _Accepted] = {}
+    by_dtype: dict[Any, Callable[..., Any]] = {}  # of the first array, which alone decides the function
 
     def cached_check(args: Arguments) -> Any:
         if type(args[first_array]) is np.ndarray:
             return check(args)
-        key: list[Any] = [*map(type, args)]
-        addresses = {}
+        if _is_repeated.get() and (run := by_dtype.get(getattr(args[first_array], "dtype", None))):
+            return run
+        arrays = []
+        for at in array_positions:
+            if args[at] is not None:
+                arrays.append(args[at])
         try:
-            for at in arrays:
-                if (x := args[at]) is not None:
-                    key += x.dtype, x.shape, x.strides
-                    addresses[at] = x.data.ptr
-            for at in shaping:
-                key.append(args[at])
-            accepted = known.get(tuple(key))
+            addresses = [*map(_address, arrays)]
+            key = (*map(type, args), *map(_form, arrays), *map(args.__getitem__, shaping))
+            accepted = known.get(key)
         except (AttributeError, TypeError, ValueError):  # not a GPU array, or not a scalar
             return check(args)
         if accepted is None:
             run = check(args)
             if len(known) >= MAX_CACHED_CALLS:
                 known.clear()
-            known[tuple(key)] = _accepted(run, args, positions)
+            known[key] = _accepted(run, args, positions)
+            if args[first_array] is not None:
+                by_dtype[args[first_array].dtype] = run
             return run
-        for at, itemsize in accepted.itemsizes:
-            if addresses[at] % itemsize:
-                return check(args)
-        for first, second, lowest, highest, may_be_same in accepted.conflicts:
+        run, itemsizes, conflicts = accepted
+        if any(map(mod, addresses, itemsizes)):
+            return check(args)
+        for first, second, lowest, highest, may_be_same in conflicts:
             distance = addresses[second] - addresses[first]
             if lowest < distance < highest and (distance or not may_be_same):
                 return check(args)
         for at, limit in ranged:
             if args[at] is not None and not 0 <= args[at] < limit:
                 return check(args)
-        return accepted.run
+        return run
 
     return cached_check
 
 
 def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) -> _Accepted:
-    itemsizes = [(at, args[at].itemsize) for at in positions.arrays if args[at] is not None]
+    given = [at for at in positions.arrays if args[at] is not None]
     conflicts = []
     for first, second, may_be_same in positions.disjoint:
         x, y = args[first], args[second]
@@ -96,8 +118,8 @@ def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) ->
         x_start, x_stop = _extent(x)
         y_start, y_stop = _extent(y)
         are_alike = x.dtype == y.dtype and x.shape == y.shape
-        conflicts.append((first, second, x_start - y_stop, x_stop - y_start, may_be_same and are_alike))
-    return _Accepted(run, itemsizes, conflicts)
+        conflicts.append((given.index(first), given.index(second), x_start - y_stop, x_stop - y_start, may_be_same and are_alike))
+    return _Accepted(run, [args[at].itemsize for at in given], conflicts)
 
 
 def _extent(x: Any) -> tuple[int, int]:

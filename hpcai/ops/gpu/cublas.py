@@ -91,17 +91,18 @@ def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Arr
     compute_type = _compute_type(xp, handle, dtype)
     host_alpha, host_beta = _scalars(alpha, beta, compute_type)
     # cuBLAS reads a matrix by columns, so it sees each array transposed and computes out^T = b^T a^T.
+    factor_type = DATA_TYPES[dtype]
     handle.library.gemmEx(
         handle.address,
-        *(b_operation, a_operation, n, m, k),
+        b_operation, a_operation, n, m, k,
         ctypes.addressof(host_alpha),
-        *(b.data.ptr, DATA_TYPES[dtype], b_leading),
-        *(a.data.ptr, DATA_TYPES[dtype], a_leading),
+        b.data.ptr, factor_type, b_leading,
+        a.data.ptr, factor_type, a_leading,
         ctypes.addressof(host_beta),
-        *(out.data.ptr, DATA_TYPES[out.dtype], out_leading),
+        out.data.ptr, DATA_TYPES[out.dtype], out_leading,
         compute_type,
         GEMM_DEFAULT,
-    )
+    )  # fmt: skip
     return out
 
 
@@ -117,16 +118,14 @@ def _scale(out: Array, beta: float) -> Array:
 def _operand(x: Any) -> tuple[Any, int, int]:
     """Return a factor or its contiguous copy, whether cuBLAS transposes it, and its leading dimension."""
     rows, columns = x.shape
-    if x.flags.c_contiguous:
-        return x, OP_N, columns
-    if x.flags.f_contiguous:
-        return x, OP_T, rows
     row_stride, column_stride = x.strides
     size = x.itemsize
     if column_stride == size and row_stride >= columns * size and row_stride % size == 0:
         return x, OP_N, row_stride // size
     if row_stride == size and column_stride >= rows * size and column_stride % size == 0:
         return x, OP_T, column_stride // size
+    if x.flags.f_contiguous:  # a single column, whose stride is arbitrary
+        return x, OP_T, rows
     return _contiguous(x), OP_N, columns
 
 

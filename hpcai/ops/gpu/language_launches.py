@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from math import sqrt
 from typing import Any, NamedTuple
 
@@ -28,6 +29,7 @@ ROWS_OF_PART = 16
 WARP = 32
 
 
+@functools.lru_cache(256)
 def _ints(*values: int) -> tuple[np.int32, ...]:
     return tuple(map(np.int32, values))
 

@@ -49,6 +49,7 @@ EFFECTIVE_WITH: dict[str, Requirements] = {
     "gossip_rate": {**_strategy_taking("gossip_rate"), **_CODEC},
     **{name: {"guard": Allowed(bool, "true")} for name in ("guard_every", "guard_action")},
     "robust_momentum": {"robust": Allowed(bool, "RULE")},
+    "tf32": {"device": Allowed(lambda device: device != "cpu", "cuda"), "dtype": "f32"},
     "pipeline_schedule": {"pp": SEVERAL},
     "zero": {"dp": SEVERAL},
     "balance": {"dp": SEVERAL},

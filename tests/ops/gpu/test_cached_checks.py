@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.ops import signature
+from hpcai.ops.gpu import cached_checks
 from hpcai.ops.signature import U32, takes
 from tests import device
 
@@ -30,6 +31,17 @@ def test_equal_shapes_are_checked_once(xp, operation, monkeypatch):
     for key in range(5):
         assert operation(*(xp.empty(4, np.float32) for _ in range(3)), 2, key) == "ran"
     assert len(checked) == 3
+
+
+def test_a_repeated_pass_skips_the_check_of_a_known_dtype_only_within_its_context(xp, operation):
+    x, short, wide = xp.empty(4, np.float32), xp.empty(2, np.float32), xp.empty(4, np.float64)
+    operation(x, x, xp.empty(4, np.float32), 2, 0)
+    with cached_checks.repeating(True):
+        assert operation(x, x, short, 2, 0) == "ran"
+        with pytest.raises(TypeError):
+            operation(wide, x, short, 2, 0)
+    with pytest.raises(ValueError, match="other"):
+        operation(x, x, short, 2, 0)
 
 
 def misaligned(xp):

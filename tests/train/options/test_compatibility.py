@@ -29,7 +29,7 @@ def test_every_requirement_names_an_option_or_a_mesh_axis():
 @pytest.mark.parametrize(
     "flags, message",
     [
-        (f"{HOGWILD} --device cuda", "--strategy hogwild needs --device cpu, got --device cuda"),
+        (f"{HOGWILD} --device cuda", "--model logistic needs --device cpu, got --device cuda; sparse layers have no GPU kernels"),
         (f"{HOGWILD} --clip-norm 1", "--strategy hogwild does not work with --clip-norm 1"),
         ("--optimizer lamb --zero 1", "--optimizer lamb needs --zero 0, got --zero 1; it takes norms of whole arrays"),
         ("--strategy local:4 --elastic grow --delay 1", "--strategy local:4 with --elastic grow needs --delay 0, got --delay 1"),

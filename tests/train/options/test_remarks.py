@@ -25,7 +25,8 @@ AROUND = {
 """Options that change no parameter of a run that goes on: where and how a run is made and what it writes."""
 
 LAST_BITS = (
-    "balance device mesh micro_batches pipeline_schedule pipeline_chunks zero recompute allreduce_algorithm overlap bucket_bytes"
+    "balance device mesh micro_batches pipeline_schedule pipeline_chunks zero recompute allreduce_algorithm overlap bucket_bytes "
+    "tf32"
 )
 """Options that decide how the same sums are made."""
 
@@ -197,6 +198,7 @@ IDLE = [
     ("--guard-every 5", "--guard-every does nothing with no --guard; it is for --guard"),
     ("--guard-action drop", "--guard-action does nothing with no --guard"),
     ("--robust-momentum 0.9", "--robust-momentum does nothing with no --robust; it is for --robust RULE"),
+    ("--tf32", "--tf32 does nothing with --device cpu; it is for --device cuda and --dtype f32"),
     ("--zero 1", "--zero does nothing with --mesh dp=1; it is for --mesh dp=2 or more"),
     ("--balance auto", "--balance does nothing with --mesh dp=1; it is for --mesh dp=2 or more"),
     ("--allreduce-algorithm ring", "--allreduce-algorithm does nothing with --mesh dp=1"),
