@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import json
 import os
 import tempfile
 from collections import Counter
@@ -19,6 +18,7 @@ from typing import Any
 from unittest import mock
 
 from hpcai.comm import threads
+from hpcai.core import strict_json
 from hpcai.train import loop
 from hpcai.train.options import parser
 
@@ -84,7 +84,7 @@ def calls_of_a_step(flags: str) -> list[Any]:
 def write_data() -> None:
     Path("text.txt").write_text("to be or not to be " * 20_000)
     pairs = ({"prompt": "a" * (1 + i % 30), "completion": "b" * (1 + i % 7)} for i in range(10_000))
-    Path("chat.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
+    Path("chat.jsonl").write_text("".join(strict_json.dumps(pair) + "\n" for pair in pairs))
 
 
 if __name__ == "__main__":

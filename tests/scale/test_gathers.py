@@ -16,6 +16,7 @@ ALLOWED = {
     ("train/guard.py", "_share_of"): "--guard has a limit of ranks",
     ("train/state/untrained.py", "_medians"): "--robust has a limit of ranks",
     ("train/elastic/recover.py", "_shrink"): "--elastic has a limit of ranks",
+    ("train/builders/device.py", "gpu_after_failure"): "among the ranks of a node",
     ("strategies/parameter_server/asynchronous.py", "_hand_over"): "--elastic has a limit of ranks",
 }
 
