@@ -31,7 +31,7 @@ DEFAULT_STREAMS = (0, 1)
 
 NOT_WRITABLE = "its library does not export it as writable"
 
-EXPORT_ERRORS = (AttributeError, BufferError, RuntimeError, TypeError, ValueError)
+EXPORT_ERRORS = (AttributeError, BufferError, KeyError, RuntimeError, TypeError, ValueError)
 """Libraries refuse to export an array with any of these."""
 
 

@@ -216,6 +216,17 @@ def test_an_array_that_may_not_be_written_is_refused_on_all_ranks_but_can_be_sen
     assert threads.run(1, send_to_itself, next(iter(arrays.values()))) == [[0, 0]]
 
 
+def test_an_interface_without_an_address_is_refused_on_all_ranks():
+    x = WithInterface(device.library("cupy").zeros(2))
+    del x.__cuda_array_interface__["data"]
+
+    def program(comm):
+        with pytest.raises(RankMismatch if comm.rank else TypeError, match="expected a GPU array that cupy can write to"):
+            comm.allreduce(np.zeros(2) if comm.rank else x)
+
+    threads.run(2, program)
+
+
 def test_a_symmetric_array_of_another_library_is_refused_and_the_communicator_goes_on():
     def program(comm):
         with pytest.raises(TypeError, match="expected numpy or cupy as xp, got pytest"):
