@@ -98,7 +98,7 @@ VARIABLES: dict[str, Variable] = {
     "ZERO_COPY": _one_of("0", "1"),
     # For the project's own tests.
     "ALL": _TEXT,
-    "CUPY": _one_of("real"),
+    "CUPY": _one_of("real", "required"),
     "FUZZ": _count(1),
     "FUZZ_SEED": _count(0),
     "PREDICTED_ROWS": _count(1),
