@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
+from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array, copy_into, namespace, to_host, to_library
 
 MAX_PAUSE_S = 0.01
@@ -44,3 +45,55 @@ def _copy_back(x: Array, gathered: Array) -> Array:
         return gathered
     copy_into(x, gathered)
     return x
+
+
+class StagedSend:
+    """A message in flight from a host copy of a GPU array. The copy is kept until it has been sent."""
+
+    def __init__(self, send: Callable[[Array], Pending], x: Array):
+        self._host_copy = to_host(x)
+        self._request = send(self._host_copy)
+
+    def wait(self) -> None:
+        """Wait until the copy has been sent."""
+        self._request.wait()
+
+    def done(self) -> bool:
+        """Return whether `wait` would return at once."""
+        return self._request.done()
+
+
+class StagedReceive:
+    """A message that arrives in host memory; `wait` copies it to the GPU."""
+
+    def __init__(self, receive: Callable[[Array], Any], x: Array):
+        self._x, self._host_copy = x, np.empty(x.shape, x.dtype)
+        self._request = receive(self._host_copy)
+
+    def wait(self) -> None:
+        """Return when the values are in the device array."""
+        self._request.wait()
+        copy_into(self._x, self._host_copy)
+
+    def done(self) -> bool:
+        """Return whether the message has arrived in host memory."""
+        arrived: bool = self._request.done()
+        return arrived
+
+    def advance(self) -> bool:
+        """Return `done()`, without checking the calling thread (see message.py)."""
+        arrived: bool = self._request.advance()
+        return arrived
+
+
+class AddressSpace(Protocol):
+    """Memory that is accessed by address."""
+
+    def view(self, address: int, shape: tuple[int, ...], dtype: Any) -> Array:
+        """Return an array at an address."""
+
+    def copy(self, to: int, source: int, nbytes: int) -> None:
+        """Copy between addresses."""
+
+    def scratch(self, nbytes: int) -> Any:
+        """Return memory that is private to this rank; its `ptr` is the address."""
