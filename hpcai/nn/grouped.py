@@ -65,7 +65,9 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
         return ops.gqa_into(y, norms, qkv, spans, heads.window, heads.cap)
 
     def backward_on_gpu(cache: Cache, dy: Array) -> Array:
-        qkv, norms, spans = cache["qkv"], cache["norms"], cache.get("spans")
+        qkv = cache["qkv"]
+        norms = cache["norms"]
+        spans = cache.get("spans")
         dx = buffer((len(dy), (count + 2 * heads.kv_heads) * heads.width), dy)
         dqkv = ops.gqa_backward_into(heads.grouped(dx), dy, cache["y"], norms, qkv, spans, heads.window, heads.cap)
         ops.rotate_into(dqkv, dqkv, *angles(norms.dtype, namespace(dy)), spans, heads.scale, True)

@@ -324,7 +324,9 @@ def _step(run: TrainingRun) -> None:
 
 def _queue_step(run: TrainingRun) -> None:
     """Queue a step on the GPU, and report the step before."""
-    step, queued, batches = run.progress.step, run.queued, run.batches
+    step = run.progress.step
+    queued = run.queued
+    batches = run.batches
     assert queued is not None
     assert batches is not None
 

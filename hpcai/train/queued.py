@@ -178,7 +178,9 @@ class QueuedSteps:
 
     def _compute(self, step: _Pending) -> list[int]:
         """Queue forward, backward, the reduction of full buckets, and this rank's part of the sums. Return the other buckets."""
-        replica, mesh, batch = self._replica, self._replica.mesh, step.batch
+        replica = self._replica
+        mesh = self._replica.mesh
+        batch = step.batch
         _, scale = steps.targets_and_scale(replica, batch.target, batch.samples, batch.step)
         waiting = [] if self._norm_narrows else list(range(len(replica.buckets)))
         form = batch.x.shape, batch.x.dtype, batch.target.shape, batch.target.dtype

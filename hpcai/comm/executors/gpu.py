@@ -83,7 +83,9 @@ class GpuExecutor:
         dtype, op: of the values that are folded.
         activity: names the call in errors.
         """
-        transport, xp, staging = self._transport, self._xp, self._staging
+        transport = self._transport
+        xp = self._xp
+        staging = self._staging
         buffers = x, self._scratch[0]
         bases = address(x), address(self._scratch[0])
         fold_dtype = accumulation_dtype(dtype) if program.widens else dtype

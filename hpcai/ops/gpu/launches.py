@@ -217,7 +217,9 @@ def largest(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:  # n
 
 def largest_into(index: Array, value: Array, x: Array, memory: Array | None) -> tuple[Array, Array]:
     """As `largest`, into these arrays of k elements."""
-    xp, n, k = namespace(x), x.size, index.size
+    xp = namespace(x)
+    n = x.size
+    k = index.size
     if n >= 2**32:
         raise ValueError(f"top-k: expected fewer than 2**32 elements, got {n}")
     if k == 0:
