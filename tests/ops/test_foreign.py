@@ -174,6 +174,23 @@ def test_an_array_whose_dtype_the_interface_lacks_comes_by_dlpack():
 
 
 @device.only_standin
+def test_a_view_shows_what_the_arrays_own_stream_has_yet_to_write(monkeypatch):
+    """Without a collective, whose first call waits for the GPU anyway."""
+    xp = device.library("cupy")
+    own = xp.cuda.Stream(non_blocking=True)
+    source = xp.asarray(np.ones(4, np.float32))
+    memory = xp.asarray(np.zeros(4, np.float32))
+    xp.cuda.Device().synchronize()
+    monkeypatch.setattr(xp.cuda.machine, "LATE_S", 60)
+    with own:
+        memory[...] = source
+    with xp.cuda.Stream(non_blocking=True), foreign.Borrowed(WithInterface(memory, own)).using() as view:
+        seen = view.get().tolist()
+    xp.cuda.Device().synchronize()
+    assert seen == [1] * 4
+
+
+@device.only_standin
 def test_the_host_does_not_wait_for_a_named_stream():
     xp = device.library("cupy")
     x = WithInterface(xp.empty(4, np.float32), stream := xp.cuda.Stream(non_blocking=True))
