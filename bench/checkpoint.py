@@ -25,8 +25,8 @@ from bench.harness import interleaved, machine
 from bench.step import random_batch
 from hpcai.checkpoint import format, storage
 from hpcai.comm.communicator import Communicator
-from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.saving import Saver
+from hpcai.run.saving import Saver
+from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.options.parser import parse
 from hpcai.train.replica import new_replica
@@ -58,14 +58,14 @@ def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> t
     x, y, dataset = random_batch(comm, arguments.batch)
     replica = new_replica(options, dataset, comm)
     store = storage.open_store(Path(folder).absolute() if "://" not in folder else folder)
-    saver = Saver(replica, comm, store, keep=2)
+    saver = Saver(comm, store, 2, replica.votes)
     count, copies, processor = [0], list[float](), list[float]()
 
     def block(checkpoints: bool) -> None:
         others, started = process_time() - thread_time(), perf_counter()
         if checkpoints:
             begin = perf_counter()
-            resume.save(options, replica, Progress(count[0]), saver)
+            saver.save(ReplicaState(options, replica, Progress(count[0])), count[0])
             copies.append(perf_counter() - begin)
         for _ in range(arguments.steps):
             assert options.lr is not None

@@ -28,8 +28,8 @@ from hpcai.data.dataset import Dataset
 from hpcai.train.options import own_name, parser
 from hpcai.train.private.step import Mechanism, private_step
 from hpcai.train.replica import new_replica
-from hpcai.train.run import batch_of, sample_buffer
 from hpcai.train.step import train_step
+from hpcai.train.training import batch_of, sample_buffer
 
 EPSILON, DELTA, EPOCHS, BATCH, LR, HIDDEN = 3.0, 1e-5, 3, 512, 1.0, 128
 

@@ -27,7 +27,7 @@ from hpcai.data.dataset import Dataset, take
 from hpcai.nn import models
 from hpcai.ops import blas
 from hpcai.reduce import robust
-from hpcai.train import loop, replica
+from hpcai.train import replica, step_functions
 
 RANKS, HONEST = 10, 8
 BATCH, HIDDEN, LR, BETA = 250, 16, 0.3, 0.9
@@ -83,7 +83,7 @@ def network(dataset: Dataset) -> models.Model:
 
 def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     """Return the test accuracy of `hpcai.fit` on thread ranks."""
-    reducer, batch_of = robust.by_name("trimmed:1" if rule == "mean" else rule), loop.batch_of
+    reducer, batch_of = robust.by_name("trimmed:1" if rule == "mean" else rule), step_functions.batch_of
     reduce = robust.trimmed(0).reduce if rule == "mean" else reducer.reduce
     vectors = np.zeros((RANKS, network(dataset).layout.size), np.float32)
 
@@ -113,7 +113,7 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
         contextlib.redirect_stdout(io.StringIO()),
         contextlib.redirect_stderr(io.StringIO()),
         mock.patch.object(replica, "robust_rule", return_value=reducer._replace(reduce=attacked)),
-        mock.patch.object(loop, "batch_of", flipped),
+        mock.patch.object(step_functions, "batch_of", flipped),
     ):
         options |= {"robust": "median", "robust_momentum": BETA, "run_dir": folder, "auto_options": ()}
         trained = hpcai.run_threads(RANKS, lambda comm: hpcai.fit("mlp", dataset, comm, **options))[0]

@@ -100,8 +100,8 @@ def carry(comm: Communicator) -> None:
 
 def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[int], None]:
     """Return a function that makes so many steps. begun: from `replica_of`; sample_s: seconds that a sample takes besides."""
-    from hpcai.train.run import batch_of, sample_buffer
     from hpcai.train.step import train_step
+    from hpcai.train.training import batch_of, sample_buffer
 
     options, dataset, replica = begun
     rows = sample_buffer(dataset, options.batch, replica)

@@ -72,8 +72,8 @@ def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
     """Make these steps."""
     from hpcai.strategies.decentralised.replicas import DivergedReplicas
     from hpcai.strategies.strategy import find_state
-    from hpcai.train.run import batch_of, sample_buffer
     from hpcai.train.step import train_step
+    from hpcai.train.training import batch_of, sample_buffer
 
     rows = sample_buffer(dataset, options.batch, replica)
 

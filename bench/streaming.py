@@ -23,8 +23,8 @@ MODEL = "--layers 2 --width 64 --heads 2 --context 64 --batch 64 --optimizer ada
 
 def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
     """Return a function that makes a step of a fresh replica: it returns the seconds of waiting and the bytes sent."""
-    from hpcai.train.run import batch_of, sample_buffer
     from hpcai.train.step import train_step
+    from hpcai.train.training import batch_of, sample_buffer
 
     options, dataset, replica = begun(flags, comm)
     rows = sample_buffer(dataset, options.batch, replica)

@@ -28,6 +28,7 @@ LAYERS = {
             "comm compress nn optim",
             "checkpoint",
             "reduce parallel coupling data",
+            "run",
             "strategies inference torch embeddings",
             "train predict export generate",
             "report shrink submit doctor registry rl recommend",

@@ -187,7 +187,7 @@ def in_a_gpu_run(comm: Any, time_steps: Callable[[Callable[[], Any]], None], mod
         time_steps(partial(loop._step, run))
         raise Timed
 
-    loop._train = train
+    vars(loop)["_train"] = train
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(sys.stderr), contextlib.suppress(Timed):
         text = Path(folder, "text.txt")
         text.write_text("to be or not to be " * 100_000)

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from hpcai.errors import UsageError as UsageError
     from hpcai.inference.complete import complete as complete
     from hpcai.predict.predictions import predictions as predictions
+    from hpcai.run.run import Run as Run
     from hpcai.train.api import Saved as Saved
     from hpcai.train.api import Trained as Trained
     from hpcai.train.api import fit as fit
@@ -52,6 +53,7 @@ _HOME = {
     "predictions": "hpcai.predict.predictions:predictions",
     "load": "hpcai.train.api:load",
     "complete": "hpcai.inference.complete:complete",
+    "Run": "hpcai.run.run:Run",
     "Trained": "hpcai.train.api:Trained",
     "Saved": "hpcai.train.api:Saved",
     "Communicator": "hpcai.comm.communicator:Communicator",

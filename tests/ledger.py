@@ -9,7 +9,7 @@ import itertools
 import os
 
 from hpcai.strategies.decentralised import local_sgd, replicas
-from hpcai.train.run import TrainingRun
+from hpcai.train.training import Training
 
 LEDGER = "ledger-"
 
@@ -18,7 +18,7 @@ def keep(folder):
     """Make this process write its ledger into this folder."""
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"{LEDGER}{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
-    local_step, apply, completed = replicas._local_step, local_sgd._apply, TrainingRun.completed
+    local_step, apply, completed = replicas._local_step, local_sgd._apply, Training.completed
 
     def note(*words):
         os.write(file, (" ".join(map(str, words)) + "\n").encode())
@@ -46,7 +46,7 @@ def keep(folder):
         note("counted", run.progress.step, outcome.targets)
         completed(run, outcome)
 
-    replicas._local_step, local_sgd._apply, TrainingRun.completed = step, applied, counted
+    replicas._local_step, local_sgd._apply, Training.completed = step, applied, counted
 
 
 def wrong(folder, steps):

@@ -31,10 +31,10 @@ from hpcai.train.builders import parts
 from hpcai.train.options.compatibility import spelled
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica, new_replica
-from hpcai.train.run import batch_of, sample_buffer
 from hpcai.train.setup import data
 from hpcai.train.setup.auto_compress import BACKWARD_FRACTION
 from hpcai.train.step import train_step
+from hpcai.train.training import batch_of, sample_buffer
 
 MAX_TIMED_STEPS = 25
 TIMED_S = 1.5

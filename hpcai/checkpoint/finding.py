@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
@@ -21,6 +20,7 @@ from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.checkpoint.schema import describe_json
 from hpcai.checkpoint.storage import Store
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.errors import CheckpointError
 
 T = TypeVar("T")
@@ -90,7 +90,7 @@ def search(
                 raise
             failures.append(error)
             if warns and (comm is None or comm.rank == 0):
-                print(f"hpcai: warning: {error}; it is skipped", file=sys.stderr, flush=True)
+                log.warn(f"{error}; it is skipped")
     if failures:
         raise BrokenCheckpoint(f"all {len(failures)} checkpoints are broken; the newest: {failures[0]}")
     return None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -13,6 +12,7 @@ from hpcai.checkpoint.contents import Manifest, Shard
 from hpcai.checkpoint.format import BrokenCheckpoint
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.storage import Store
+from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
 
@@ -72,7 +72,7 @@ class Retention:
             path, reason = self.store.path(name), " ".join(str(error).split())
             message = f"checkpoint {path} could not be written: {reason}"
             if self.warns:
-                print(f"hpcai: warning: {message}; the run goes on; {self.last}", file=sys.stderr, flush=True)
+                log.warn(f"{message}; the run goes on; {self.last}")
             raise CheckpointError(message) from None
         self._mark_good(name)
         self._best = best
@@ -113,7 +113,7 @@ class Retention:
             self.store.replace_manifest(best, manifests.write(fields))
         except (OSError, SchemaError, CheckpointError) as error:
             warning = f"the best checkpoint {self.store.path(best)} states too small an epsilon, since it could not be updated"
-            print(f"hpcai: warning: {warning}: {error}", file=sys.stderr, flush=True)
+            log.warn(f"{warning}: {error}")
 
     def _best_named_in(self, name: str) -> str:
         """Return the name of the best checkpoint according to this one's manifest; empty if it is not there."""
@@ -149,5 +149,5 @@ def attempt(work: Callable[[], T]) -> T | None:
     try:
         return work()
     except OSError as error:
-        print(f"hpcai: warning: {error}", file=sys.stderr, flush=True)
+        log.warn(str(error))
         return None

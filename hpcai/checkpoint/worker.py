@@ -29,6 +29,10 @@ class WriteTask:
         """Whether the task has ended."""
         return self._finished.is_set()
 
+    def ends_within(self, seconds: float) -> bool:
+        """Wait until the task is done, at most this long; return whether it is done."""
+        return self._finished.wait(seconds)
+
     def wait(self) -> str:
         """Wait until the task is done; return the reason of its failure, empty if it did not fail."""
         self._finished.wait()

@@ -18,7 +18,7 @@ from hpcai.checkpoint.image import Extent, ShardImage, ShardPlan
 from hpcai.checkpoint.retention import Retention, require_visible
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.comm import patience, votes
+from hpcai.comm import votes
 from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, in_bytes, one_line
@@ -79,9 +79,9 @@ class CheckpointWriter:
             except (OSError, MemoryError) as error:
                 return None, one_line(error)
 
-        outcome = self.gather(*patience.on_all(self.comm, write))
+        outcome = self.gather(*self.comm.on_all(write, slow=True))
         complete = manifest._replace(shards=outcome.shards)
-        patience.on_root(self.comm, lambda: self.retention.commit_and_prune(complete, outcome.failed))
+        self.comm.on_root(lambda: self.retention.commit_and_prune(complete, outcome.failed), slow=True)
         return store.path(name)
 
     def prepare(self, runs: Sequence[ArrayRun], layout: int = 0) -> None:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
-from hpcai.comm import checks, cost_model, descriptors, message, mismatch, objects, pickles, pipelined, votes
+from hpcai.comm import checks, cost_model, descriptors, message, mismatch, objects, patience, pickles, pipelined, sameness, votes
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.borrowed import BorrowedRequest
@@ -684,13 +684,16 @@ class Communicator:
             raise result.error
         return result
 
-    def on_root(self, work: Callable[[], T]) -> T:
+    def on_root(self, work: Callable[[], T], *, slow: bool = False) -> T:
         """Run `work` on rank 0 only, as to read or write a file once. Collective.
 
         Args:   work: a function without arguments, with a result that pickle can carry. It makes no calls on this communicator.
+                slow: whether it may take longer than the timeout. It then runs on a thread. Equal on all ranks.
         Returns: its result, on all ranks.
         Raises: the error of `work`, on all ranks; HpcaiError on the others if pickle cannot carry that error.
         """
+        if slow:
+            work = patience.run(self, work if self.rank == 0 else None).result
         result: Any = None
         if self.rank == 0:
             try:
@@ -704,10 +707,11 @@ class Communicator:
             raise result.error
         return result
 
-    def on_all(self, work: Callable[[], T]) -> T:
+    def on_all(self, work: Callable[[], T], *, slow: bool = False) -> T:
         """Run `work` on every rank, and raise on all ranks if it fails on any. Collective.
 
         Args:   work: a function without arguments. If it calls collectives, it must fail on all of their ranks or on none.
+                slow: as for `on_root`; `work` then calls no collectives.
         Returns: this rank's result of `work`.
         Raises: the HpcaiError or OSError of `work`; ranks on which `work` succeeded raise the error of the lowest failed rank.
 
@@ -715,6 +719,8 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.on_all(lambda: comm.rank))
         [0, 1]
         """
+        if slow:
+            work = patience.run(self, work).result
         try:
             result = work()
         except (HpcaiError, OSError) as error:
@@ -723,6 +729,22 @@ class Communicator:
         if (failure := votes.first(self, None)) is not None:
             raise failure
         return result
+
+    def require_same(self, advice: str = "", /, **values: Any) -> None:
+        """Check that all ranks have the same values, such as settings or initial parameters. Collective.
+
+        Args:   advice: the end of the error's message.
+                values: by their names in that message: numbers, texts, arrays, nests of them, or anything that pickle can
+                    carry. Arrays must have the same bits. The order of a dict or set does not count.
+        Raises: UsageError, on all ranks, which shows the first value that differs between rank 0 and another rank.
+        Cost:   one pass over the values, a broadcast of their digests, and one short `allreduce`.
+
+        >>> from hpcai.comm import threads
+        >>> threads.run(2, lambda comm: comm.require_same(batch=8 << comm.rank))
+        Traceback (most recent call last):
+        hpcai.errors.UsageError: batch: expected the same on all ranks, got 8 on rank 0 and 16 on rank 1
+        """
+        sameness.require(self, values, advice)
 
     @exclusive
     def leave(self) -> None:

@@ -97,3 +97,8 @@ class AddressSpace(Protocol):
 
     def scratch(self, nbytes: int) -> Any:
         """Return memory that is private to this rank; its `ptr` is the address."""
+
+
+def on_root_in_thread(comm: Any, work: Callable[[], Any], late: str = "") -> Any:
+    """As `comm.on_root(work, slow=True)`."""
+    return comm.on_root(work, slow=True)

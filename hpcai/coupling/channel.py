@@ -18,6 +18,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import library, ulfm
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import log
 from hpcai.core.arguments import number, require, whole
 from hpcai.core.output import flush, unfailing
 from hpcai.core.text import counted, name_list, short_repr
@@ -411,4 +412,4 @@ def _checked_command(command: Any) -> list[str]:
 
 def _warn(message: str) -> None:
     with unfailing("stderr"):
-        print(f"hpcai: warning: {message}", file=sys.stderr, flush=True)
+        log.warn(message)

@@ -19,6 +19,7 @@ from hpcai.comm import deadlines
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import library
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import log
 from hpcai.core.text import short_repr
 from hpcai.core.xp import Array
 from hpcai.coupling import protocol
@@ -155,11 +156,9 @@ class Solver:
             if sys.getrefcount(view.base) == own_references + 1:  # the argument is a reference too
                 self._watched.remove(name)
                 if self.group == 0:
-                    print(
-                        f"hpcai: warning: {name}: the solver's rank {self.comm.rank} no longer has the array that it declared; "
-                        f"declare a view and not a copy, and change it in place, as in {name}[...] = values",
-                        file=sys.stderr,
-                        flush=True,
+                    log.warn(
+                        f"{name}: the solver's rank {self.comm.rank} no longer has the array that it declared; "
+                        f"declare a view and not a copy, and change it in place, as in {name}[...] = values"
                     )
 
     def _ask(self, sent: Array, received: Array) -> int:

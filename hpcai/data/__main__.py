@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.arguments import Parser, argument, local_path, number, whole_number
 from hpcai.core.text import counted, in_bytes, name_list, printable
 from hpcai.data import text
@@ -100,7 +101,7 @@ def _verify(options: argparse.Namespace, comm: Communicator) -> None:
         broken += [*loader.feed.index.broken, *find_broken(loader.feed.index, loader.feed.ranks)[0]]
         samples += loader.samples
         for warning in loader.feed.index.left_out if comm.rank == 0 else ():
-            print(f"hpcai: warning: {warning}", file=sys.stderr)
+            log.warn(warning)
     if comm.rank == 0:
         lines = [printable(f"{part.place}: {part.reason}") for part in broken[:LISTED]]
         print(*lines or [f"{printable(options.source)}: {counted(samples, 'sample')}, all intact"], sep="\n")
@@ -122,7 +123,7 @@ def _shard(options: argparse.Namespace, comm: Communicator) -> None:
     counts = write(feeds, Path(options.folder), size, options.seed, not options.no_shuffle, options.test, tokenizing)
     if comm.rank == 0:
         for warning in skipped:
-            print(f"hpcai: warning: {printable(warning)}", file=sys.stderr)
+            log.warn(printable(warning))
         for split, (files, count) in counts.items():
             amount = counted(count, "token" if tokenizing else "sample")
             print(f"{printable(options.folder)}, {split}: {amount} in {counted(files, 'file')}")

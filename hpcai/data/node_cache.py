@@ -27,6 +27,7 @@ import numpy as np
 import xxhash
 
 from hpcai.comm.transport.shared_memory import mapping
+from hpcai.core import log
 from hpcai.core.text import in_bytes
 from hpcai.core.version import __version__
 from hpcai.core.xp import Array
@@ -194,7 +195,7 @@ def _serve(listener: socket.socket, file: IO[bytes] | None, warning: str) -> Non
                 if not _is_same_user(connection):
                     continue
                 if warning:
-                    print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
+                    log.warn(warning)
                     warning = ""
                 socket.send_fds(connection, [b"\1"], handles, socket.MSG_NOSIGNAL)
 

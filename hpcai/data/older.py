@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 import json
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
+from hpcai.core import log
 from hpcai.data import idx, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.text import BYTES
@@ -82,5 +82,5 @@ def _read_form(path: str, spec: str | None, label: str | None, ignore: tuple[str
             "where they are now, which writes a newer checkpoint"
         ) from None
     warning = f"{path} is of an earlier version, which did not store the form and scale of samples; they are taken from {spec}"
-    print(f"hpcai: warning: {warning}, which must be as it was in training", file=sys.stderr, flush=True)
+    log.warn(f"{warning}, which must be as it was in training")
     return dataset.inputs, json.loads(json.dumps(dataset.encoding))

@@ -5,12 +5,12 @@ Ranks that shuffle or split the same rows without a seed lose nothing by that. R
 
 from __future__ import annotations
 
-import sys
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcai.comm import votes
+from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data.arrays import differs_from_root, is_frame, is_label_name
 from hpcai.data.dataset import Dataset
@@ -50,12 +50,7 @@ def require_no_shards(comm: Any, data: Any, advice: str) -> None:
         raise DataError(f"{unrelated} has other arrays than rank 0; {advice}")
     other = votes.first(comm, not is_same and f"rank {comm.rank}")
     if other and comm.rank == 0:
-        print(
-            f"hpcai: warning: {other} has rows that rank 0 lacks, as after a split without a seed, and only rank 0's "
-            f"are used; {advice}",
-            file=sys.stderr,
-            flush=True,
-        )
+        log.warn(f"{other} has rows that rank 0 lacks, as after a split without a seed, and only rank 0's are used; {advice}")
 
 
 def _has_same_origin(own: RowHashes | None, root: RowHashes | None) -> bool:

@@ -24,6 +24,7 @@ from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.pretrained import config, hub
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import log
 from hpcai.core.arguments import Parser, local_path
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array
@@ -122,7 +123,7 @@ def _add_ledger(checkpoint: str, form: str, path: Path) -> None:
         return
     steps = counted(sum(start["steps"] for start in starts), "private step")
     message = f"--to {form} drops the privacy ledger of {steps}; a run that starts from this file will not count them"
-    print(f"hpcai.export: warning: {message}", file=sys.stderr, flush=True)
+    log.warn(message, "hpcai.export")
 
 
 def _import(source: str, run: Path) -> None:
@@ -130,7 +131,7 @@ def _import(source: str, run: Path) -> None:
     model, folder = gpt2.read(Path(source)), hub.folder_of(source) or Path(source)
     if ignored := config.not_applied(folder):
         message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
-        print(f"hpcai.export: warning: {message}", file=sys.stderr, flush=True)
+        log.warn(message, "hpcai.export")
     if not (folder / text.FILE).is_file() and model.inputs["classes"] != text.BYTES.size:
         raise UsageError(f"{source} has {model.inputs['classes']:,} tokens but no {text.FILE}: save its tokenizer there too")
     if privacy.spent(original := finding.newest(source)):

@@ -6,7 +6,6 @@ Pruned matrices, which are mostly zero, can be multiplied by the sparse kernel.
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -20,8 +19,9 @@ from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import config
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
-from hpcai.comm import patience, threads
+from hpcai.comm import threads
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import log
 from hpcai.core.xp import DTYPES, Array
 from hpcai.data import older
 from hpcai.errors import CheckpointError, UsageError
@@ -123,10 +123,10 @@ def restore(
         memory_check.require(source, mesh.world.on_root(lambda: adapters.merged_identity(source)), mesh, quantize)
     if isinstance(source, PretrainedReader):
         _build_model(source, described | {"context": mesh.tp.size}, source.meta["inputs"], mesh)  # refuse before a download
-        source = patience.on_root(mesh.world, source.fetch)
+        source = mesh.world.on_root(source.fetch, slow=True)
         if quantize is not None and launch().rank == 0 and (ignored := config.not_applied(source.folder)):
             message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
-            print(f"hpcai: warning: {message}", file=sys.stderr, flush=True)
+            log.warn(message)
     identity, encoding = source.meta["identity"], source.meta["inputs"] | (source.meta.get("encoding") or {})
     is_uneven_gpt = identity["model"] == "gpt" and identity["context"] % mesh.tp.size
     if (identity["model"] == "llama" or is_uneven_gpt) and (quantize is not None or isinstance(source, PretrainedReader)):

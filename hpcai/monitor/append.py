@@ -6,9 +6,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from pathlib import Path
 from typing import BinaryIO
+
+from hpcai.core import log
 
 MAX_BUFFERED_BYTES = 1 << 26
 """The largest number of bytes that are buffered for an unavailable disk; later lines are dropped."""
@@ -47,7 +48,7 @@ class AppendFile:
         except OSError as error:
             if not self._warned:
                 warning = f"{self.path} cannot be written: {error.strerror or error}; the run continues, and its lines wait"
-                print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
+                log.warn(warning)
             self._warned = True
             self.release()  # after an outage, a file server rejects old file handles
 

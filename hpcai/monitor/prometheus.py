@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from hpcai.core import log
 from hpcai.errors import UsageError
 from hpcai.monitor.event import Event, Wait
 from hpcai.monitor.exposition import Exposition
@@ -89,7 +90,7 @@ class Prometheus:
             port, self._stop_server = self._exposition.listen(host, port)
             _print(f"metrics are at http://{f'[{host}]' if ':' in host else host}:{port}/metrics")
         except UsageError as error:  # the port was free on the machine of the first rank 0
-            _print(f"warning: {error}")
+            log.warn(str(error))
 
     def _write_periodically(self) -> None:
         while True:
@@ -119,7 +120,7 @@ class Prometheus:
             self._warned = False
         except OSError as error:
             if not self._warned:
-                _print(f"warning: {self.textfile} cannot be written: {error.strerror or error}; the run continues")
+                log.warn(f"{self.textfile} cannot be written: {error.strerror or error}; the run continues")
             self._warned = True
 
     def _count(self) -> None:

@@ -8,7 +8,6 @@ import errno
 import os
 import platform
 import struct
-import sys
 from pathlib import Path
 from time import perf_counter, time
 from typing import Any, BinaryIO
@@ -18,6 +17,7 @@ from tensorboardX.proto.event_pb2 import SessionLog
 from tensorboardX.proto.summary_pb2 import Summary
 from tensorboardX.record_writer import masked_crc32c
 
+from hpcai.core import log
 from hpcai.monitor.event import Event
 
 STEP_S = 0.1
@@ -90,5 +90,5 @@ class TensorBoard:
     def _warn(self, path: Path, error: OSError) -> None:
         if not self._warned:
             warning = f"{path} cannot be written: {error.strerror or error}; the run continues"
-            print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
+            log.warn(warning)
         self._warned = True

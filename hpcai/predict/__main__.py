@@ -18,6 +18,7 @@ from typing import Any
 
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.arguments import Parser, local_path, require_file, whole_number
 from hpcai.data.dataset import unseen_warnings
 from hpcai.errors import UsageError
@@ -75,7 +76,7 @@ def _check_options(options: argparse.Namespace) -> argparse.Namespace:
 def _report(options: argparse.Namespace, predicted: Predictions, seconds: float) -> None:
     """Print the metrics, and write the files of --summary and --plot."""
     for line in unseen_warnings(predicted.unseen):
-        print(f"{PROGRAM}: warning: {line}", file=sys.stderr)
+        log.warn(line, PROGRAM)
     print(f"  rows           {predicted.rows:,} in {seconds:.1f} s ({predicted.rows / seconds:,.0f} a second)")
     unused = "" if options.output else "; --output FILE.csv writes them"
     print(confusion.format_summary(predicted.summary) or f"  no labels      the predictions are not judged{unused}")

@@ -23,8 +23,8 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.optim.optimizers import adam
 from hpcai.recommend import clicks, model
 from hpcai.recommend.clicks import ClickSource
-from hpcai.train import signals
-from hpcai.train.checkpoints.lock import Locks
+from hpcai.run import signals
+from hpcai.run.lock import Locks
 
 PROGRAM = "hpcai.recommend"
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
-from hpcai.core import arena
+from hpcai.core import arena, log
 from hpcai.core.text import short_repr
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError, UsageError
@@ -114,7 +113,7 @@ def _fill(agent: Agent, saved: Checkpoint, path: str, takes_bounds: bool = False
         agent.take_fixed_arrays(_fixed_arrays(agent, saved, path))
     elif takes_bounds:
         warning = f"{path} lacks the bounds of actions, so they are -1 and 1; if its run had an action_space, give it again"
-        print(f"hpcai: warning: {warning}", file=sys.stderr)
+        log.warn(warning)
     agent.flat[...] = saved.arrays["params"][: agent.flat.size]
     agent.steps, agent.history = saved.meta["reinforcement"]["steps"], list(saved.meta["reinforcement"]["history"])
 

@@ -27,8 +27,8 @@ from hpcai.rl import checkpoints
 from hpcai.rl.agent import Agent
 from hpcai.rl.checkpoints import LearnerState
 from hpcai.rl.environments import Environments
-from hpcai.train import signals
-from hpcai.train.checkpoints.lock import Locks
+from hpcai.run import signals
+from hpcai.run.lock import Locks
 
 KEEP, PRINT_EVERY_S, STOP = 2, 2.0, signals.COMPARE
 """The number of checkpoints that stay; the shortest time between progress lines; the vote of `after_iteration`."""

@@ -13,6 +13,7 @@ from typing import Any
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.handlers import handling
 from hpcai.comm.launch import identity
+from hpcai.core import log
 from hpcai.core.text import counted, one_line
 from hpcai.errors import HpcaiError, RankFailed, RanksLost, StallError
 from hpcai.parallel import mesh as meshes
@@ -110,7 +111,9 @@ def _open_http(settings: Settings, replicas: int, at_end: contextlib.ExitStack) 
         mailbox.access_problem = clients.problem
     is_open = not keys and not (clients and clients.has_policy)
     if is_open and settings.host not in LOCAL_HOSTS:
-        _log(f"warning: everyone who reaches --host {settings.host} can use the model; give --key-file FILE or a --policy")
+        log.warn(
+            f"everyone who reaches --host {settings.host} can use the model; give --key-file FILE or a --policy", "hpcai.serve"
+        )
     app = web.app(mailbox, keys, settings.most_mib << 20, settings.most_answer_mib << 20, clients.check if clients else None)
     return mailbox, listener.Listener(app, settings.host, settings.port, tls, mailbox.abandon)
 

@@ -14,9 +14,9 @@ from hpcai.data import older, text
 from hpcai.data.sources import TABLE_OPTIONS
 from hpcai.errors import Leave, UsageError
 from hpcai.nn import pruning, table
+from hpcai.run.signals import REQUEUE
 from hpcai.shrink.shrunken import ShrinkContext, Shrunken
 from hpcai.train.api import fit
-from hpcai.train.signals import REQUEUE
 
 RUN_OPTIONS = ("batch", "seed", "dtype", "validation")
 """Options that are copied from the model's original run, so that training sees the same rows."""

@@ -180,7 +180,7 @@ class Batch(NamedTuple):
 
 
 class Trainer(Protocol):
-    """The services of the training loop for a strategy that makes its own steps. train/run.py implements them.
+    """The services of the training loop for a strategy that makes its own steps. train/training.py implements them.
 
     mesh: of all ranks; dataset: on the replica's device if it fits; batch_size, seed: of the global batches; step: the number of
     completed steps; total_steps: of the whole run; votes: this rank's votes, for example to leave after a signal.

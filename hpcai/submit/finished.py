@@ -13,7 +13,7 @@ from pathlib import Path
 from hpcai.checkpoint import naming
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import checks, walltime
-from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints import places
 from hpcai.train.options import parser
 from hpcai.train.options.options import Options
 
@@ -55,7 +55,7 @@ def finished(options: Options) -> bool:
     total = checks.total_steps(options, checks.data(options) if options.epochs else None)
     if total is None:
         raise UsageError(f"{options.data} is too large to count the steps of --epochs {options.epochs}")
-    names = resume.open_store(options).names()
+    names = places.open_store(options).names()
     return max(steps, naming.step_of(names[-1]) if names else 0) >= total
 
 

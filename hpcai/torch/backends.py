@@ -28,6 +28,7 @@ from torch.distributed import distributed_c10d
 
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch import start
@@ -117,7 +118,10 @@ def say(text: str) -> None:
     """Print a line to stderr, unless it was printed before."""
     if text not in _replacement.printed:
         _replacement.printed.add(text)
-        print(f"hpcai.torch: {text}", file=sys.stderr, flush=True)
+        if text.startswith("warning: "):
+            log.warn(text.removeprefix("warning: "), "hpcai.torch")
+        else:
+            print(f"hpcai.torch: {text}", file=sys.stderr, flush=True)
 
 
 def _is_mpi_rank() -> bool:

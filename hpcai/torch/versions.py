@@ -15,6 +15,7 @@ from torch.distributed import Work, distributed_c10d
 from hpcai.comm import votes
 from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.errors import LaunchError
 
 OLDEST, NEWEST = (2, 6), (2, 14)
@@ -53,7 +54,7 @@ def check(world: Communicator) -> None:
 
 @functools.cache
 def _warn_once(warning: str) -> None:
-    print(f"hpcai.torch: warning: {warning}", file=sys.stderr, flush=True)
+    log.warn(warning, "hpcai.torch")
 
 
 def untested(version: str) -> str:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.retention import Retention
+from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
@@ -91,7 +91,7 @@ def checkpoint(retention: Retention, step: int) -> str | None:
         return retention.store.path(name)
     kept = f"the best one kept is {retention.best}" if retention.best else f"none is kept in {retention.store.path('')}"
     warning = f"the best epoch, which ended after step {step:,}, has no checkpoint; {kept}"
-    print(f"hpcai: warning: {warning}", file=sys.stderr, flush=True)
+    log.warn(warning)
     return None
 
 

@@ -21,17 +21,17 @@ from hpcai.errors import RankMismatch
 from hpcai.inference.metrics import MAX_LISTED, MetricAccumulator, RegressionMoments, class_metrics, regression_metrics
 from hpcai.inference.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor
 from hpcai.inference.sampling import sample_text
+from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import find_state
-from hpcai.train import early_stopping, guard, signals
-from hpcai.train.checkpoints import resume
+from hpcai.train import early_stopping, guard
 from hpcai.train.history import Evaluation
 from hpcai.train.options.options import Options
 from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import trace
-from hpcai.train.run import TrainingRun, sample_buffer
 from hpcai.train.setup import data
+from hpcai.train.training import Training, sample_buffer
 
 MAX_MERGED_IN_ORDER = 256
 """Up to this many ranks, rank 0 merges their regression errors in the order of the ranks. More ranks merge them in a tree."""
@@ -40,104 +40,96 @@ MAX_RETURNED_RANKS = 1024
 """With more ranks, only summary.json lists each rank's waiting time; the summary that every rank gets has an empty list."""
 
 
-def after_step(run: TrainingRun) -> None:
+def after_step(training: Training) -> None:
     """Do the work that is due after a step: evaluate an epoch, write a checkpoint, leave. A second call does nothing.
 
     Evaluations and checkpoints use the parameters on which all replicas agree.
     Collective. Raises: Leave if a signal asked for it; RankMismatch if replicas that should be equal differ;
     NonFiniteError for a queued step.
     """
-    due = run.is_due(run.progress.step) or signals.check(run.summed_votes, run.progress.step)
-    if run.queued is not None and (due or run.summed_votes[signals.COMPARE]):
-        run.queued.settle()
-    if run.options.guard:
-        guard.after_step(run, bool(due))
-    with run.replica.together():
-        run.saver.process_votes(run.summed_votes)
-        run.reporter.checkpointed(run.saver.durable)
-        if run.summed_votes[signals.COMPARE]:
-            run.reporter.compare()
-        run.replica.votes[signals.COMPARE] = run.comm.rank == 0 and run.reporter.rank_stats.due < perf_counter()
-        with run.replica.agreed() if due else contextlib.nullcontext():
-            _evaluate_and_checkpoint(run)
+    training.run.advance(training.progress.step, training.summed_votes)
+    due = training.is_due(training.progress.step) or signals.check(training.summed_votes, training.progress.step)
+    if training.queued is not None and (due or training.summed_votes[signals.COMPARE]):
+        training.queued.settle()
+    if training.options.guard:
+        guard.after_step(training, bool(due))
+    with training.replica.together():
+        training.run.process_votes()
+        if training.summed_votes[signals.COMPARE]:
+            training.reporter.compare()
+        training.replica.votes[signals.COMPARE] = training.comm.rank == 0 and training.reporter.rank_stats.due < perf_counter()
+        with training.replica.agreed() if due else contextlib.nullcontext():
+            _evaluate_and_checkpoint(training)
 
 
-def before_first_step(run: TrainingRun) -> None:
+def before_first_step(training: Training) -> None:
     """Evaluate a language model that a fresh run has taken from --weights, so that later losses can be compared. Collective."""
-    if run.progress.step or not run.options.weights or not run.dataset.context or run.options.private:
+    if training.progress.step or not training.options.weights or not training.dataset.context or training.options.private:
         return
-    with run.replica.together(), run.replica.agreed():
-        test = evaluate(run.replica, run.placed)
-    run.reporter.initial(test.loss, test.accuracy)
-    for parent in run.progress.parents:
+    with training.replica.together(), training.replica.agreed():
+        test = evaluate(training.replica, training.placed)
+    training.reporter.initial(test.loss, test.accuracy)
+    for parent in training.progress.parents:
         if parent["relation"] == "weights" and math.isfinite(test.loss):
             parent["test_loss"] = test.loss
 
 
-def _evaluate_and_checkpoint(run: TrainingRun) -> None:
-    options, progress = run.options, run.progress
-    epoch_ends, partial_record = progress.step % run.per_epoch == 0, None
+def _evaluate_and_checkpoint(training: Training) -> None:
+    options, progress = training.options, training.progress
+    epoch_ends, partial_record = progress.step % training.per_epoch == 0, None
     if epoch_ends and progress.samples:
-        _require_equal_replicas(run)
-        epoch_record = _epoch_record(run)
+        _require_equal_replicas(training)
+        epoch_record = _epoch_record(training)
         early_stopping.update_best(progress, epoch_record, options)
-        _close_epoch(run, epoch_record)
-    run_ends = progress.step == run.total or early_stopping.patience_exhausted(progress, options)
+        _close_epoch(training, epoch_record)
+    run_ends = progress.step == training.total or early_stopping.patience_exhausted(progress, options)
     if run_ends and progress.samples:  # the run ends within an epoch: in the checkpoint that epoch is still open
-        partial_record = _epoch_record(run)
-    leave = None if run_ends else signals.check(run.summed_votes, progress.step)
-    due = options.checkpoint_steps and (epoch_ends or progress.step % options.checkpoint_steps == 0)
-    if (run_ends or leave or due or early_stopping.just_improved(progress, options)) and run.saved_step < progress.step:
-        run.reporter.flush()
-        resume.save(options, run.replica, progress, run.saver)
-        run.saved_step = progress.step
-    if run_ends:
-        run.saver.close()
-        run.reporter.checkpointed(run.saver.durable)
-    if leave and run.saver.finish():  # the failed write was reported already; older checkpoints remain
-        leave = signals.check(run.summed_votes, progress.step, written=False)
+        partial_record = _epoch_record(training)
+    is_due = options.checkpoint_steps > 0 and (epoch_ends or progress.step % options.checkpoint_steps == 0)
+    training.run.conclude_step(checkpoint=is_due or early_stopping.just_improved(progress, options), last=run_ends)
     if partial_record is not None:
         early_stopping.update_best(progress, partial_record, options, whole=False)  # the checkpoint does not contain this either
-        _close_epoch(run, partial_record)
-    if leave is not None:
-        raise leave
+        _close_epoch(training, partial_record)
 
 
-def _epoch_record(run: TrainingRun) -> dict[str, Any]:
+def _epoch_record(training: Training) -> dict[str, Any]:
     """Evaluate the model and return this epoch's record. Collective."""
-    run.evaluated = test = evaluate(run.replica, run.placed)
+    training.evaluated = test = evaluate(training.replica, training.placed)
     metrics = {"test_loss": test.loss, "test_accuracy": test.accuracy, **test.regression}
-    if run.dataset.validates:
-        validation = evaluate(run.replica, run.placed.validating)
+    if training.dataset.validates:
+        validation = evaluate(training.replica, training.placed.validating)
         metrics |= {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}
-    base = find_state(run.replica.state, Sharded)
+    base = find_state(training.replica.state, Sharded)
     assert base is not None
     metrics["weight_norm"] = weight_norm(base)
-    if (privacy := run.progress.privacy) is not None:
-        metrics |= {"loss": None, "epsilon": run.comm.on_root(lambda: ledger.statement(privacy)["epsilon"])}
-    return run.progress.record(metrics)
+    if (privacy := training.progress.privacy) is not None:
+        metrics |= {"loss": None, "epsilon": training.comm.on_root(lambda: ledger.statement(privacy)["epsilon"])}
+    return training.progress.record(metrics)
 
 
-def _require_equal_replicas(run: TrainingRun) -> None:
+def _require_equal_replicas(training: Training) -> None:
     """Raise RankMismatch, on all ranks, if replicas that hold the same parameters differ. Collective."""
-    mesh = run.replica.mesh
-    if mesh.dp.size == 1 or run.options.zero or run.options.guard:  # one rank updates a shard; the guard has compared more
+    mesh = training.replica.mesh
+    if (
+        mesh.dp.size == 1 or training.options.zero or training.options.guard
+    ):  # one rank updates a shard; the guard has compared more
         return
     position = mesh.tp.rank, mesh.pp.rank
-    checksum = shards.checksum(to_host(run.replica.params).view("u1").data)
+    checksum = shards.checksum(to_host(training.replica.params).view("u1").data)
     first_ranks: dict[tuple[int, int], int] = {}
     for (rank_position, _), rank in votes.distinct(mesh.world, (position, checksum)).items():
         first = first_ranks.setdefault(rank_position, rank)
         if rank != first:
             raise RankMismatch(
-                f"after step {run.progress.step:,} the parameters of rank {rank} differ from those of rank {first}; your own "
-                "gradients and optimizers must be the same functions on all ranks, and change only their own output arrays"
+                f"after step {training.progress.step:,} the parameters of rank {rank} differ from those of rank {first}; "
+                "your own gradients and optimizers must be the same functions on all ranks, "
+                "and change only their own output arrays"
             )
 
 
-def _close_epoch(run: TrainingRun, record: dict[str, Any]) -> None:
-    run.progress.close_epoch(record)
-    run.reporter.epoch(record)
+def _close_epoch(training: Training, record: dict[str, Any]) -> None:
+    training.progress.close_epoch(record)
+    training.reporter.epoch(record)
 
 
 class RunResult(NamedTuple):
@@ -155,50 +147,52 @@ class RunResult(NamedTuple):
     comm: Communicator
 
 
-def finish(run: TrainingRun) -> RunResult:
+def finish(training: Training) -> RunResult:
     """Write and print the results of the whole run. Collective."""
-    options = run.options
-    run.reporter.settle()
-    timelines = trace.gather(run.replica, all_ranks=bool(options.trace_file))
-    with run.replica.agreed():
+    options = training.options
+    training.reporter.settle()
+    timelines = trace.gather(training.replica, all_ranks=bool(options.trace_file))
+    with training.replica.agreed():
         text = ""
         if count := options.sample_bytes:
-            vocabulary = run.dataset.classes
-            tokens = run.tokens or data.tokens_of(options)
-            text = sample_text(_predictor(run.replica), tokens, vocabulary, options.context, count, options.seed)
-        metrics = _detailed_metrics(run) | _early_stopping_summary(run)
-    last = run.saver.store.path(naming.name_of(run.progress.step))
+            vocabulary = training.dataset.classes
+            tokens = training.tokens or data.tokens_of(options)
+            text = sample_text(_predictor(training.replica), tokens, vocabulary, options.context, count, options.seed)
+        metrics = _detailed_metrics(training) | _early_stopping_summary(training)
+    last = training.saver.store.path(naming.name_of(training.progress.step))
 
     def write_results() -> tuple[dict[str, Any], str]:
-        summary = run.reporter.finish(timelines, text, metrics)
-        if "waiting" in summary and run.comm.size > MAX_RETURNED_RANKS:
+        summary = training.reporter.finish(timelines, text, metrics)
+        if "waiting" in summary and training.comm.size > MAX_RETURNED_RANKS:
             summary = summary | {"waiting": summary["waiting"] | {"waited_s": []}}
         return summary, format.digest(last)
 
-    summary, digest = run.comm.on_root(write_results)
-    return RunResult(summary, run.progress.history, last, digest, run.dataset, run.options, run.comm)
+    summary, digest = training.comm.on_root(write_results)
+    return RunResult(summary, training.progress.history, last, digest, training.dataset, training.options, training.comm)
 
 
-def _detailed_metrics(run: TrainingRun) -> dict[str, Any]:
+def _detailed_metrics(training: Training) -> dict[str, Any]:
     """Return the last evaluation's metrics of each class or output, for the summary. Collective."""
-    if run.evaluated is None and not run.dataset.context:  # no step was left, or the ranks have changed since
-        run.evaluated = evaluate(run.replica, run.placed)
-    if (evaluation := run.evaluated) is None:
+    if training.evaluated is None and not training.dataset.context:  # no step was left, or the ranks have changed since
+        training.evaluated = evaluate(training.replica, training.placed)
+    if (evaluation := training.evaluated) is None:
         return {}
     per_output = {"outputs": evaluation.outputs[:MAX_LISTED]} if len(evaluation.outputs) > 1 else {}
-    total = None if evaluation.counts is None else run.comm.allreduce(evaluation.counts.copy())
-    return class_metrics(total, run.dataset.class_names) | per_output
+    total = None if evaluation.counts is None else training.comm.allreduce(evaluation.counts.copy())
+    return class_metrics(total, training.dataset.class_names) | per_output
 
 
-def _early_stopping_summary(run: TrainingRun) -> dict[str, Any]:
+def _early_stopping_summary(training: Training) -> dict[str, Any]:
     """Return the summary's entries about the best epoch and an early end. Collective."""
-    progress, options = run.progress, run.options
+    progress, options = training.progress, training.options
     summary: dict[str, Any] = {}
-    if progress.best is not None and early_stopping.metric(options, run.dataset.validates):
+    if progress.best is not None and early_stopping.metric(options, training.dataset.validates):
         summary["best"] = dict(progress.best)
         if options.keep_best is not None:
             step = progress.best["step"]
-            summary["best"]["checkpoint"] = run.comm.on_root(lambda: early_stopping.checkpoint(run.saver.retention, step))
+            summary["best"]["checkpoint"] = training.comm.on_root(
+                lambda: early_stopping.checkpoint(training.saver.retention, step)
+            )
     if early_stopping.patience_exhausted(progress, options):
         summary["stopped_early"] = early_stopping.stop_reason(progress)
     if better := early_stopping.better_epoch(progress.history, options, progress.omitted_epochs + 1):

@@ -34,8 +34,8 @@ from hpcai.train import step as steps
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
-from hpcai.train.run import TrainingRun, batch_of, sample_buffer
 from hpcai.train.state import transfer
+from hpcai.train.training import Training, batch_of, sample_buffer
 
 SPIKE, DECAY = 10.0, 0.99
 """A gradient is a spike if its norm is SPIKE times the largest recent norm. That norm fades by DECAY in each step."""
@@ -58,16 +58,16 @@ def require_equal_arithmetic(options: Options, comm: Communicator) -> None:
         )
 
 
-def decide(run: TrainingRun, replica: Replica, x: Array, target: Array, batch: int, step: int) -> Totals:
+def decide(training: Training, replica: Replica, x: Array, target: Array, batch: int, step: int) -> Totals:
     """Run a step up to its last sum over ranks, with the checks that are due. Collective.
 
     Raises: SilentCorruption, NonFiniteError, UsageError (gradients are random), on all ranks.
     """
-    if replica.guard.undoes and run.options.elastic == "never":  # otherwise the loop saves it
+    if replica.guard.undoes and training.options.elastic == "never":  # otherwise the loop saves it
         replica.undo.save(step, entries := replica.persistent())
         replica.guard.undoes = replica.untrained.exists or any(entry.early for entry in entries)
     spike, fault = None, None
-    if replica.guard.passed and not _is_scheduled(run, step + 1):
+    if replica.guard.passed and not _is_scheduled(training, step + 1):
         try:
             with replica.untrained.watching():
                 totals = steps.decide_step(replica, x, target, batch, step)
@@ -82,36 +82,39 @@ def decide(run: TrainingRun, replica: Replica, x: Array, target: Array, batch: i
             elif math.isfinite(totals.grad_norm) or not skips_overflow(replica.state):
                 spike = totals.grad_norm
         replica.undo.restore(step, replica.persistent())
-    while isinstance(outcome := fault or _checked(run, Batch(step, x, target, batch)), Fault):
-        _act(run, outcome, f"in step {step + 1:,}")
+    while isinstance(outcome := fault or _checked(training, Batch(step, x, target, batch)), Fault):
+        _act(training, outcome, f"in step {step + 1:,}")
         replica.undo.restore(step, replica.persistent())
-        x, target, batch = batch_of(run.placed, run.options, replica, step, run.sample_buffer)  # the shares have changed
+        x, target, batch = batch_of(
+            training.placed, training.options, replica, step, training.sample_buffer
+        )  # the shares have changed
         spike, fault = None, None
     if spike is not None and math.isfinite(outcome.grad_norm) and not spike <= 2 * outcome.grad_norm:
         norms = f"the gradient's norm was {spike:.3g}, but {outcome.grad_norm:.3g} when the step was repeated"
-        _report(run, SilentCorruption(f"silent corruption on an unknown rank: {norms}"), f"in step {step + 1:,}", "repeated")
+        _report(training, SilentCorruption(f"silent corruption on an unknown rank: {norms}"), f"in step {step + 1:,}", "repeated")
     return _accept(replica, outcome)
 
 
-def after_step(run: TrainingRun, due: bool) -> None:
+def after_step(training: Training, due: bool) -> None:
     """Compare the replicas' state after a checked step. due: whether an evaluation, a checkpoint or the end follows. Collective.
 
     Raises: SilentCorruption, UsageError (updates are random), on all ranks.
     """
-    if (due or run.replica.guard.checked == run.progress.step) and (fault := _state_fault(run.replica)):
-        if own_name.is_own(run.options.optimizer) and not fault.certain and run.replica.mesh.dp.size > 2:
+    if (due or training.replica.guard.checked == training.progress.step) and (fault := _state_fault(training.replica)):
+        if own_name.is_own(training.options.optimizer) and not fault.certain and training.replica.mesh.dp.size > 2:
             raise UsageError(
-                f"--guard expected the same update on all ranks, but after step {run.progress.step:,} {fault.problem} without a "
-                "majority; your optimizer must be the same function on all ranks, so seed its random numbers by the step"
+                f"--guard expected the same update on all ranks, but after step {training.progress.step:,} {fault.problem} "
+                "without a majority; your optimizer must be the same function on all ranks, "
+                "so seed its random numbers by the step"
             )
-        _act(run, fault, f"after step {run.progress.step:,}")
+        _act(training, fault, f"after step {training.progress.step:,}")
 
 
-def _is_scheduled(run: TrainingRun, number: int) -> bool:
+def _is_scheduled(training: Training, number: int) -> bool:
     """Return whether a step, counted from 1, is checked: regularly, and before a checkpoint that may be written."""
-    options = run.options
+    options = training.options
     saves = options.checkpoint_steps or options.keep_best or options.patience
-    return number % options.guard_every == 0 or number == run.total or bool(saves and run.is_due(number))
+    return number % options.guard_every == 0 or number == training.total or bool(saves and training.is_due(number))
 
 
 def _compare_norms(replica: Replica, norm: float) -> tuple[bool, bool]:
@@ -135,9 +138,9 @@ def _accept(replica: Replica, totals: Totals) -> Totals:
     return totals
 
 
-def _checked(run: TrainingRun, share: Batch) -> Totals | Fault:
+def _checked(training: Training, share: Batch) -> Totals | Fault:
     """Run a checked step up to the update. Return its totals, or the same fault on all ranks. Collective."""
-    replica, mesh = run.replica, run.replica.mesh
+    replica, mesh = training.replica, training.replica.mesh
     members = [rank for rank in range(mesh.dp.size) if rank not in replica.guard.dropped]
 
     def digest_at(shift: int) -> Hashable:
@@ -145,18 +148,18 @@ def _checked(run: TrainingRun, share: Batch) -> Totals | Fault:
         part, replayer = (ring[(ring.index(mesh.dp.rank) + by) % len(ring)] for by in (-shift, shift))
         with untrained.preserved(access):
             access.write(before)
-            return _replay(run, _share_of(run, share, part, replayer), part)
+            return _replay(training, _share_of(training, share, part, replayer), part)
 
     access = replica.untrained.access
     replica.untrained.agree()
     before = untrained.copied(access, access.names())
     replayed = digest_at(1)
-    outcome, own, damage = _verified_step(run, share)
+    outcome, own, damage = _verified_step(training, share)
     fault = verify.merged(mesh.world, verify.cross_check(mesh.dp, own, replayed, digest_at, "a gradient", members, mesh.world))
     if fault is not None:
         if state_fault := _state_fault(replica, early=False):  # wrong parameters are the likelier cause
             return state_fault
-        if _is_random(run, fault, len(members), partial(digest_at, 0)):
+        if _is_random(training, fault, len(members), partial(digest_at, 0)):
             raise UsageError(
                 f"--guard expected the same gradients for the same samples, got others in step {share.step + 1:,}; the model or "
                 "the data draw random numbers from generators of their own, keep other state than buffers, or sum in a varying "
@@ -172,19 +175,19 @@ def _checked(run: TrainingRun, share: Batch) -> Totals | Fault:
     if not _compare_norms(replica, outcome.grad_norm)[0]:
         return _norm_fault(replica, outcome)
     replica.guard.passed, replica.guard.checked = True, share.step + 1
-    run.reporter.checked_steps += 1
+    training.reporter.checked_steps += 1
     return outcome
 
 
-def _is_random(run: TrainingRun, fault: Fault, members: int, own_digest: Callable[[], Hashable]) -> bool:
+def _is_random(training: Training, fault: Fault, members: int, own_digest: Callable[[], Hashable]) -> bool:
     """Return whether the program explains the difference between a gradient and its replay. Collective.
 
     members: the number of replicas that have samples. own_digest: computes this rank's gradient again.
     """
-    mesh = run.replica.mesh
-    if fault.random and not run.replica.guard.passed:
+    mesh = training.replica.mesh
+    if fault.random and not training.replica.guard.passed:
         return True
-    if not own_name.is_own(run.options.model or ""):
+    if not own_name.is_own(training.options.model or ""):
         return False
     if len(fault.ranks) * mesh.dp.size >= members * mesh.world.size and (fault.certain or members > 2):
         return True  # all ranks do not fail at once
@@ -196,17 +199,17 @@ def _is_random(run: TrainingRun, fault: Fault, members: int, own_digest: Callabl
     return len(varying_replicas) > 1
 
 
-def _share_of(run: TrainingRun, own: Batch, part: int, replayer: int) -> Batch:
+def _share_of(training: Training, own: Batch, part: int, replayer: int) -> Batch:
     """Return the samples of data-parallel rank `part`, while rank `replayer` gets this rank's. Collective.
 
     Samples of arrays come from this rank's copy, which checks the other rank's copy too. Loaders and users' objects may be slow
     or random, so their samples are sent.
     """
-    replica, dp = run.replica, run.replica.mesh.dp
-    if run.dataset.samples is None:
+    replica, dp = training.replica, training.replica.mesh.dp
+    if training.dataset.samples is None:
         most = -(-own.samples * max(replica.shares or [1]) // (sum(replica.shares) or dp.size))
-        rows = sample_buffer(run.placed, most, replica)
-        return Batch(own.step, *batch_of(run.placed, run.options, replica, own.step, rows, part))
+        rows = sample_buffer(training.placed, most, replica)
+        return Batch(own.step, *batch_of(training.placed, training.options, replica, own.step, rows, part))
     forms = dp.allgather_object([(array.shape, array.dtype) for array in (own.x, own.target)])[part]
     for array in (own.x, own.target):
         dp.send(np.ascontiguousarray(array), replayer)
@@ -216,23 +219,23 @@ def _share_of(run: TrainingRun, own: Batch, part: int, replayer: int) -> Batch:
     return own._replace(x=x, target=target)
 
 
-def _replay(run: TrainingRun, share: Batch, part: int) -> Hashable:
+def _replay(training: Training, share: Batch, part: int) -> Hashable:
     """Compute the loss and gradients of data-parallel rank `part`, without a sum over replicas, and return their digests."""
-    replica, step = run.replica, share.step
+    replica, step = training.replica, share.step
     first = sharding.shard_start(share.samples, part, replica.mesh.dp.size, shares=replica.shares)
     micros = steps.cut_micro_batches(share.x, share.target, first, replica.micro_batches)
     _, scale = steps.targets_and_scale(replica, share.target, share.samples, step)
-    with np.errstate(all="ignore"), _seeded(run.options, step, part):
+    with np.errstate(all="ignore"), _seeded(training.options, step, part):
         loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, step)
     return repr(float(loss)), *(verify.digest(replica.gradients.flat[bucket]) for bucket in replica.buckets)
 
 
-def _verified_step(run: TrainingRun, share: Batch) -> tuple[Totals | NonFiniteError, Hashable, Fault | None]:
+def _verified_step(training: Training, share: Batch) -> tuple[Totals | NonFiniteError, Hashable, Fault | None]:
     """Compute this rank's own gradients, and reduce them by verified collectives. Collective.
 
     Returns: the totals or their error; the digests as of `_replay`; the fault in a payload or sum of this rank's group, if any.
     """
-    replica, digests, verified = run.replica, list[str](), verify.Verified(run.replica.mesh.dp)
+    replica, digests, verified = training.replica, list[str](), verify.Verified(training.replica.mesh.dp)
 
     def filled(state: State, i: int) -> None:
         digests.append(verify.digest(replica.gradients.flat[replica.buckets[i]]))
@@ -245,7 +248,7 @@ def _verified_step(run: TrainingRun, share: Batch) -> tuple[Totals | NonFiniteEr
     base = get_state(replica.state, Sharded)
     base.collectives = verified
     try:
-        with _seeded(run.options, share.step, replica.mesh.dp.rank), replica.untrained.watching():
+        with _seeded(training.options, share.step, replica.mesh.dp.rank), replica.untrained.watching():
             outcome = steps.decide_step(watched, share.x, share.target, share.samples, share.step)
     except NonFiniteError as error:
         outcome = error
@@ -293,31 +296,31 @@ def _untrained_fault(replica: Replica) -> Fault | None:
     return Fault(f"bits of {by_rank[min(by_rank)]} have changed", tuple(sorted(by_rank)), certain=True)
 
 
-def _act(run: TrainingRun, fault: Fault, when: str) -> None:
+def _act(training: Training, fault: Fault, when: str) -> None:
     """Drop the ranks at fault if --guard-action asks for it and two ranks remain to check each other. Collective.
 
     Raises: SilentCorruption otherwise; with --elastic RankFailed, since a dropped rank ends its process.
     """
-    replica, world = run.replica, run.replica.mesh.world
+    replica, world = training.replica, training.replica.mesh.world
     error, guard = verify.as_error(world, fault), replica.guard
     ranks = {rank for rank in range(world.size) if world.transport.ranks[rank] in fault.ranks}
     remaining = sorted(set(range(world.size)) - ranks - guard.dropped)
-    if run.options.guard_action == "stop" or not fault.certain or ranks & guard.dropped or len(remaining) < 2:
+    if training.options.guard_action == "stop" or not fault.certain or ranks & guard.dropped or len(remaining) < 2:
         error.args = (f"{error} {when}",)
         raise error
-    if run.options.elastic != "never":
-        _report(run, error, when, "left")
-        run.reporter.flush()
+    if training.options.elastic != "never":
+        _report(training, error, when, "left")
+        training.run.events.flush()
         world.barrier()
         if world.rank in ranks:
             deadlines.quit()
         world.barrier()
         raise RankFailed("a rank has left after silent corruption")
-    _report(run, error, when, "dropped")
+    _report(training, error, when, "dropped")
     guard.dropped |= ranks
     transfer.broadcast_state(replica, remaining[0])
     replica.strategy.restored(replica.state)
-    run.allocate()
+    training.allocate()
 
 
 _ACTIONS = {
@@ -327,11 +330,6 @@ _ACTIONS = {
 }
 
 
-def _report(run: TrainingRun, error: SilentCorruption, when: str, action: str) -> None:
+def _report(training: Training, error: SilentCorruption, when: str, action: str) -> None:
     record = {"ranks": list(error.ranks), "hosts": list(error.hosts), "action": action, "message": f"{error} {when}"}
-    run.reporter.corrupted(record, _ACTIONS[action])
-
-
-def guarded(run: TrainingRun) -> steps.Decide | None:
-    """Return the function that decides the run's steps with --guard; None without."""
-    return partial(decide, run) if run.options.guard else None
+    training.reporter.corrupted(record, _ACTIONS[action])

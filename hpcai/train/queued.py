@@ -25,11 +25,11 @@ from hpcai.errors import NonFiniteError
 from hpcai.ops.gpu import cached_checks, update_launches
 from hpcai.optim.optimizers import ELEMENTWISE
 from hpcai.optim.scale import DeviceScale
+from hpcai.run import signals
 from hpcai.strategies import sharded
 from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state, get_state
 from hpcai.strategies.wrappers.calibrated import Calibrated
 from hpcai.strategies.wrappers.mixed import Mixed, skips_overflow
-from hpcai.train import signals
 from hpcai.train import step as steps
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name

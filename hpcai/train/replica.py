@@ -28,6 +28,7 @@ from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
 from hpcai.parallel.zero import ShardedGradients, WholeGradients
 from hpcai.reduce.robust import by_name as robust_rule
+from hpcai.run.signals import no_votes
 from hpcai.strategies.sharded import sharded
 from hpcai.strategies.strategy import Buffers, PersistentArray, Role, Setup, State, Strategy, Totals
 from hpcai.strategies.wrappers.calibrated import calibrated
@@ -45,7 +46,6 @@ from hpcai.train.builders import base_model, device, parts, teacher, user_object
 from hpcai.train.builders.base_model import BaseModel
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
-from hpcai.train.signals import no_votes
 from hpcai.train.state.snapshot import Snapshot, Undo
 from hpcai.train.state.untrained import UntrainedState
 

@@ -18,9 +18,10 @@ from hpcai.nn import losses, models
 from hpcai.ops.gpu import device
 from hpcai.parallel.pipeline import MicroBatch
 from hpcai.parallel.zero import GatheredParameters
+from hpcai.run import signals
 from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state
 from hpcai.strategies.wrappers.robust import Robust, bounded_weight, finite_sum
-from hpcai.train import grains, signals, step_sums
+from hpcai.train import grains, step_sums
 from hpcai.train.replica import Replica
 
 Decide = Callable[[Replica, Array, Array, int, int], Totals]

@@ -13,7 +13,7 @@ import struct
 from typing import NamedTuple
 
 from hpcai.core.xp import Array
-from hpcai.train import signals
+from hpcai.run import signals
 
 DIGITS = 16
 FRACTION_BITS = 80

@@ -22,8 +22,8 @@ from hpcai.ops import blas
 from hpcai.train.buckets import HANDOVER_S
 from hpcai.train.options.parser import parse
 from hpcai.train.replica import new_replica
-from hpcai.train.run import batch_of, sample_buffer
 from hpcai.train.step import train_step
+from hpcai.train.training import batch_of, sample_buffer
 from tests import command
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "alltoall", "broadcast")

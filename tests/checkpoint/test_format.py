@@ -18,7 +18,10 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.core import arena
 from hpcai.errors import CheckpointError
-from hpcai.train.checkpoints import resume, saving
+from hpcai.run import saving
+from hpcai.run.folder import RunFolder
+from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.replica import new_replica
 from hpcai.train.setup.data import load
@@ -46,7 +49,7 @@ def started(ranks, chosen, folder):
 
     def program(comm):
         mine = new_replica(chosen, load(chosen, comm), comm, resume.cut(chosen, comm))
-        return resume.start(chosen, mine, comm, folder).step
+        return (resume.restored(chosen, mine) or Progress()).step
 
     return threads.run(ranks, program)
 
@@ -242,9 +245,9 @@ def test_residuals_are_restored_on_another_mesh(tmp_path, text):  # noqa: F811
 
         def program(comm, chosen=chosen):
             mine = new_replica(chosen, load(chosen, comm), comm)
-            progress = resume.start(chosen, mine, comm, tmp_path / "run")
-            again = saving.Saver(mine, comm, storage.open_store(tmp_path / "again"), 1)
-            resume.save(chosen, mine, progress, again)
+            progress = resume.restored(chosen, mine)
+            again = saving.Saver(comm, storage.open_store(tmp_path / "again"), 1, mine.votes)
+            again.save(ReplicaState(chosen, mine, progress), progress.step)
             again.close()
 
         threads.run(ranks, program)
@@ -334,12 +337,12 @@ def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeyp
     def program(comm):
         chosen = options(tmp_path, *flags)
         mine = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(mine, comm, Slow(tmp_path / "other"), 1)
+        saver = saving.Saver(comm, Slow(tmp_path / "other"), 1, mine.votes)
         for step in range(2):
             comm.barrier()
             if step:
                 threading.Timer(0.1, Slow.go.set).start()
-            resume.save(chosen, mine, Progress(step), saver)
+            saver.save(ReplicaState(chosen, mine, Progress(step)), step)
             mine.params[:] = 7
             assert saver.under_way
             assert Slow.go.is_set() == bool(step)  # the second save waited for the first
@@ -391,7 +394,7 @@ def test_a_last_checkpoint_that_cannot_be_written_is_an_error_on_all_ranks(tmp_p
 
 
 def test_a_folder_that_nodes_do_not_share_is_refused_before_a_step(tmp_path, monkeypatch):
-    real = resume.prepare
+    real = RunFolder.prepare
 
     def prepare(chosen, comm):
         return (
@@ -400,7 +403,7 @@ def test_a_folder_that_nodes_do_not_share_is_refused_before_a_step(tmp_path, mon
             else storage.open_store(tmp_path / "here")
         )
 
-    monkeypatch.setattr(resume, "prepare", prepare)
+    monkeypatch.setattr(RunFolder, "prepare", prepare)
     with pytest.raises(CheckpointError, match=r"does not find shard-00001-of-00002.* file system that all nodes share"):
         train(2, options(tmp_path, "--hidden", "16", "--steps", "3"))
     assert not (tmp_path / "run" / "metrics.jsonl").exists(), "no step was made"

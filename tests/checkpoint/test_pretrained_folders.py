@@ -178,16 +178,16 @@ def test_the_cache_and_the_context_shrink_to_the_free_memory(tmp_path, monkeypat
 
 
 def test_ranks_keep_calling_collectives_during_a_download(monkeypatch):
-    monkeypatch.setattr(patience, "POLL_S", 0.001)
+    monkeypatch.setattr(patience, "MAX_PAUSE_S", 0.001)
     calls, all_true = threading.Semaphore(0), votes.all_true
     monkeypatch.setattr(votes, "all_true", lambda comm, flag: calls.release() or all_true(comm, flag))
 
     def download():
         return all(calls.acquire(timeout=60) for _ in range(10))
 
-    assert run_threads(2, lambda comm: patience.on_root(comm, download)) == [True, True]
+    assert run_threads(2, lambda comm: comm.on_root(download, slow=True)) == [True, True]
     with pytest.raises(CheckpointError, match="does not exist"):
-        run_threads(2, lambda comm: patience.on_root(comm, lambda: finding.newest("/no/such/model")))
+        run_threads(2, lambda comm: comm.on_root(lambda: finding.newest("/no/such/model"), slow=True))
 
 
 @pytest.mark.slow

@@ -1,16 +1,17 @@
 """The surviving ranks after a rank failure: the arrays that they keep, and their votes."""
 
-import contextlib
 import weakref
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from hpcai.comm import job
+from hpcai.comm import job, threads
 from hpcai.comm.rank_failure import Membership, training_ranks
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RankFailed, UsageError
+from hpcai.run.run import Run
+from hpcai.run.signals import no_votes
 from hpcai.train import loop
 
 
@@ -22,33 +23,33 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
     """The rest of a long message may still arrive in them, after the recovery too."""
     seen, steps = {}, []
 
-    def after_step(run):
-        if run.progress.step == 0 and "array" not in seen:
+    def after_step(training):
+        run.advance(training.progress.step, no_votes())
+        if training.progress.step == 0 and "array" not in seen:
             array = np.zeros(1 << 20, np.uint8).view(Waited)
             seen["array"] = weakref.ref(array)
             raise RankFailed("as if")
 
-    def step(run):
+    def step(training):
         steps.append(seen["array"]() is not None)
-        run.progress.step += 1
+        training.progress.step += 1
 
     monkeypatch.setattr(loop, "after_step", after_step)
     monkeypatch.setattr(loop, "_step", step)
-    monkeypatch.setattr(loop, "finish", lambda run: SimpleNamespace(_replace=lambda comm: {}))
-    monkeypatch.setattr(loop.recover, "recover", lambda run: None)
+    monkeypatch.setattr(loop, "finish", lambda training: SimpleNamespace(_replace=lambda comm: {}))
+    monkeypatch.setattr(loop.recover, "recover", lambda training: None)
     monkeypatch.setattr(timeouts, "survive_timeouts", lambda: None)
-    monkeypatch.setattr(loop.signals, "voting", lambda *_: contextlib.nullcontext())
-    run = SimpleNamespace(
+    run = Run(None, threads.alone())
+    training = SimpleNamespace(
+        run=run,
         in_script=False,
-        options=SimpleNamespace(elastic="shrink", signals=(), patience=None),
+        options=SimpleNamespace(elastic="shrink"),
         membership=Membership(None, 2),
-        reporter=SimpleNamespace(closing=contextlib.nullcontext),
-        replica=SimpleNamespace(votes=None),
-        comm=SimpleNamespace(rank=0),
+        comm=run.comm,
         progress=SimpleNamespace(step=0, privacy=None),
         total=2,
     )
-    assert loop._run_with_recovery(run) == {}
+    assert loop._train_surviving(training) == {}
     assert steps == [True, False]
 
 

@@ -13,7 +13,7 @@ from hpcai.comm import threads
 from hpcai.errors import HpcaiError, Leave, NonFiniteError
 from hpcai.monitor import metrics
 from hpcai.monitor.event import Event, Wait
-from hpcai.train import loop
+from hpcai.train import step_functions
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from tests.command import wait_for
@@ -75,7 +75,7 @@ def test_the_file_has_the_numbers_of_events(tmp_path):
 
 def test_a_run_that_ends_well_leaves_no_file_and_no_port(tmp_path, capsys, monkeypatch):
     path, seen = tmp_path / "a.prom", []
-    inner = loop.train_step
+    inner = step_functions.train_step
 
     def train_step(replica, *arguments):
         if replica.mesh.world.rank == 0 and len(seen) < 3:
@@ -87,7 +87,7 @@ def test_a_run_that_ends_well_leaves_no_file_and_no_port(tmp_path, capsys, monke
                 seen.append(url[1])
         return inner(replica, *arguments)
 
-    monkeypatch.setattr(loop, "train_step", train_step)
+    monkeypatch.setattr(step_functions, "train_step", train_step)
     run(tmp_path, "--metrics-textfile", str(path), "--metrics-port", "0")
     answered, file, url = seen
     assert answered["ranks"] == file["ranks"] == 2
@@ -105,7 +105,7 @@ def test_a_failed_run_leaves_its_error_and_a_preempted_run_leaves_no_file(tmp_pa
             replica.mesh.world.barrier()  # else one rank might end before the other begins
             raise error
 
-        monkeypatch.setattr(loop, "train_step", step)
+        monkeypatch.setattr(step_functions, "train_step", step)
         with pytest.raises(HpcaiError):
             run(tmp_path, "--metrics-textfile", str(path))
 

@@ -10,9 +10,9 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError
 from hpcai.monitor.steps import MetricsFile
+from hpcai.run import saving, signals
+from hpcai.run.run import Run
 from hpcai.strategies.strategy import StepReport
-from hpcai.train import signals
-from hpcai.train.checkpoints import resume, saving
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.replica import new_replica
@@ -53,10 +53,10 @@ def test_resuming_keeps_the_complete_lines_up_to_its_step(tmp_path):
 def test_steps_that_a_checkpoint_has_are_in_the_metrics_before_it(tmp_path, monkeypatch):
     flushed, real = [], saving.Saver.save
 
-    def save(self, step, meta):
+    def save(self, state, step):
         if self.comm.rank == 0:
             flushed.append((step, steps(tmp_path / "run" / "metrics.jsonl")))
-        real(self, step, meta)
+        real(self, state, step)
 
     monkeypatch.setattr(saving.Saver, "save", save)
     train(2, options(tmp_path, "--steps", "6", "--checkpoint-steps", "3"))
@@ -96,8 +96,8 @@ def test_a_run_whose_disk_is_full_goes_on_to_its_end(tmp_path, capsys, monkeypat
         (disk / "filler").write_bytes(b"x" * (os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize))
         monkeypatch.setattr(LocalStore, "free_bytes", lambda store: None)  # as with a quota, which shows only in a write
         capsys.readouterr()
-        chosen, calls, real = options(disk, *flags, "--steps", "100", "--resume", "auto"), [], resume.save
-        monkeypatch.setattr(resume, "save", lambda o, m, progress, s: calls.append(progress.step) or real(o, m, progress, s))
+        chosen, calls, real = options(disk, *flags, "--steps", "100", "--resume", "auto"), [], saving.Saver.save
+        monkeypatch.setattr(saving.Saver, "save", lambda saver, state, step: calls.append(step) or real(saver, state, step))
 
         def program(comm):
             with pytest.raises(CheckpointError, match="step-000000100 could not be written: .*No space left on device"):
@@ -116,7 +116,9 @@ def reporter(tmp_path, comm, chosen, step):
     """One that has seen no step."""
     data = load(chosen, comm)
     progress = Progress(step, [{"step": step, "loss": 1.0, "test_loss": 1.0, "test_accuracy": 0.5}])
-    return Reporter(chosen, comm, data, new_replica(chosen, data, comm), progress, step, 23)
+    run = Run(tmp_path / "run", comm)
+    run.step = step
+    return Reporter(run, chosen, data, new_replica(chosen, data, comm), progress, step, 23)
 
 
 def test_a_rank_that_became_the_first_after_the_last_step_writes_a_summary_of_its_own(tmp_path, capsys):

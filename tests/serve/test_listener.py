@@ -3,7 +3,7 @@
 import contextlib
 import datetime
 import fcntl
-import logging
+import logging.handlers
 import os
 import socket
 import time
@@ -73,16 +73,18 @@ def test_a_header_has_to_come_within_its_time_also_after_an_answer(opened, monke
                 time.sleep(0.02)
 
 
-def test_the_log_omits_repeats_and_disconnected_clients(caplog):
+def test_the_log_omits_repeats_and_disconnected_clients():
     seldom, logger = listener.RepeatFilter(), logging.getLogger("tests.seldom")
     logger.addFilter(seldom)
+    kept = logging.handlers.BufferingHandler(1000)
+    logger.addHandler(kept)
     for _ in range(100):
         logger.warning("socket.send() raised exception.")
         logger.error("socket.accept() out of system resource\nsocket: %s", 3, exc_info=OSError(24, "Too many open files"))
-    assert [record.getMessage() for record in caplog.records] == [
+    assert [record.getMessage() for record in kept.buffer] == [
         "socket.accept() out of system resource: [Errno 24] Too many open files"
     ]
-    assert caplog.records[0].exc_info is None
+    assert kept.buffer[0].exc_info is None
 
 
 def test_a_key_with_a_password_is_not_asked_for_at_the_terminal(tmp_path):

@@ -67,7 +67,7 @@ def test_all_ranks_take_their_samples_from_the_global_batches(tmp_path, clicks, 
         ]
         return learn(state, samples, rows, ends, *more)
 
-    monkeypatch.setattr("hpcai.train.run.SYNC_INTERVAL_S", 0.0)
+    monkeypatch.setattr("hpcai.train.training.SYNC_INTERVAL_S", 0.0)
     monkeypatch.setattr(hogwild, "learn", seen)
     monkeypatch.setattr(sharding, "order", lambda *arguments: drawn.append(arguments[2]) or order(*arguments))
     for steps in ("7", "15"):  # 2,400 samples are 5 steps an epoch

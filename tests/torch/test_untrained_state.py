@@ -15,7 +15,7 @@ import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import SilentCorruption, UsageError  # noqa: E402
 from hpcai.export import __main__ as export  # noqa: E402
-from hpcai.train import guard, loop, step  # noqa: E402
+from hpcai.train import guard, loop, step, step_functions  # noqa: E402
 from hpcai.train.options import own_name, parser  # noqa: E402
 from hpcai.train.replica import new_replica  # noqa: E402
 from hpcai.train.setup import data  # noqa: E402
@@ -294,13 +294,13 @@ def test_a_dropped_rank_gets_the_state_of_the_others(comm, fit, three, monkeypat
 
 
 def test_a_rank_with_wrong_samples_does_not_spoil_written_buffers(comm, fit, three, monkeypatch):
-    net, batch_of = Stateful(comm.rank), loop.batch_of
+    net, batch_of = Stateful(comm.rank), step_functions.batch_of
 
     def spoiled(*arguments):
         x, target, samples = batch_of(*arguments)
         return x * np.float32(np.nan if comm.rank == 0 else 1), target, samples
 
-    monkeypatch.setattr(loop, "batch_of", spoiled)
+    monkeypatch.setattr(step_functions, "batch_of", spoiled)
     net.register_forward_hook(lambda module, x, y: module.extra.update(wrong=bool(y.isnan().any())))
     trained = fit(net, robust="median", steps=12)
     assert net.rebound.isfinite().all()

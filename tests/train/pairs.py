@@ -44,7 +44,7 @@ class Done(NamedTuple):
 PROGRAM = """
 import sys, time
 from pathlib import Path
-from hpcai.train import __main__, loop; from hpcai.train.checkpoints import lock
+from hpcai.train import __main__, loop; from hpcai.run import lock
 lock.PATIENCE_S = 0.5
 until, step = Path(sys.argv.pop(1)), loop._step
 def held(run):

@@ -21,7 +21,7 @@ from hpcai.strategies.decentralised import local_sgd
 from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.worker import ParameterWorker
-from hpcai.train import epoch, loop, run, step
+from hpcai.train import epoch, loop, run, step, step_functions
 from hpcai.train.__main__ import main
 from hpcai.train.elastic import newcomers
 from hpcai.train.state import transfer
@@ -105,7 +105,7 @@ if __name__ == "__main__":
 
         return noted
 
-    loop.batch_of = run.batch_of = note
+    step_functions.batch_of = run.batch_of = note
     Server.take, ServerMirror._follow = note_word(take), note_word(follow)
     if "--strategy" in sys.argv and any(name in sys.argv for name in ("ps:async", "ps:ssp:2")):
         marks.leave(Path(os.environ["STRIKES"]).parent / "marks")

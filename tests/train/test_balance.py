@@ -128,7 +128,7 @@ def test_shares_resume_on_as_many_ranks_and_start_equal_on_others(tmp_path, monk
     def resumed(comm):
         chosen = options(tmp_path, *flags, "--resume", "auto")
         replica = new_replica(chosen, load(chosen, comm), comm)
-        assert resume.restored(chosen, replica, comm).step == 3
+        assert resume.restored(chosen, replica).step == 3
         return replica.shares
 
     assert threads.run(2, resumed) == [(40, 24)] * 2

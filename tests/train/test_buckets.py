@@ -12,7 +12,7 @@ from hpcai.comm.launch import host
 from hpcai.comm.layout import NodeLayout
 from hpcai.data import sources
 from hpcai.train import buckets
-from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints import contents, resume
 from hpcai.train.replica import new_replica
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
@@ -144,9 +144,13 @@ def test_another_layout_or_an_option_replaces_the_recorded_size(tmp_path, tune, 
 @pytest.mark.parametrize("ranks, nbytes", [(2, MIB), (3, 4 * MIB)])
 def test_a_checkpoint_without_a_size_resumes_with_the_released_one(tmp_path, tune, monkeypatch, ranks, nbytes):
     tune(FABRIC)
-    save = resume.Saver.save
+    meta = contents._meta
+
+    def without_buckets(*arguments):
+        return {name: value for name, value in meta(*arguments).items() if name != "buckets"}
+
     with monkeypatch.context() as released:
-        released.setattr(resume.Saver, "save", lambda saver, step, meta: meta.pop("buckets") and save(saver, step, meta))
+        released.setattr(contents, "_meta", without_buckets)
         train(2, options(tmp_path, "--model", "softmax", "--steps", "1"))
     train(ranks, options(tmp_path, "--model", "softmax", "--steps", "2", "--resume", "auto"))
     assert recorded(tmp_path)["bytes"] == nbytes

@@ -13,7 +13,8 @@ from bench import guard as bench
 from bench.guard import EVERY, Flip, planted, train
 from hpcai.errors import NonFiniteError, SilentCorruption, UsageError
 from hpcai.ops import blas
-from hpcai.train import replay_random, signals
+from hpcai.run import signals
+from hpcai.train import replay_random
 from hpcai.train.checkpoints import resume
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

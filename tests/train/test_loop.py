@@ -15,10 +15,11 @@ from hpcai.data import sources
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.parallel.mesh import Sizes, mesh
 from hpcai.parallel.zero import WholeGradients
-from hpcai.train import signals
+from hpcai.run import signals
+from hpcai.run.saving import Saver
 from hpcai.train.builders.parts import overlaps
 from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.saving import Saver
+from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
@@ -166,9 +167,9 @@ def test_another_number_of_ranks_keeps_the_mean_of_residuals(tmp_path, ranks_bef
     def resumed(comm):
         chosen = options(tmp_path, *flags, "--steps", "12", "--resume", "auto")
         replica = new_replica(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
-        resume.start(chosen, replica, comm, tmp_path / "run")
-        again = Saver(replica, comm, storage.open_store(tmp_path / f"again{comm.size}"), 1)
-        resume.save(chosen, replica, Progress(12), again)
+        resume.restored(chosen, replica)
+        again = Saver(comm, storage.open_store(tmp_path / f"again{comm.size}"), 1, replica.votes)
+        again.save(ReplicaState(chosen, replica, Progress(12)), 12)
         again.close()
         return format.read(tmp_path / f"again{comm.size}" / naming.name_of(12))[1].arrays
 

@@ -11,8 +11,9 @@ from hpcai.comm import threads
 from hpcai.comm.gpu import streams
 from hpcai.errors import DataError, Leave, NonFiniteError
 from hpcai.nn.losses import Loss
+from hpcai.run import signals
 from hpcai.strategies.wrappers import mixed
-from hpcai.train import loop, prefetch, queued, signals
+from hpcai.train import loop, prefetch, queued
 from hpcai.train import step as steps
 from hpcai.train.builders import device as placement
 from tests import command, device

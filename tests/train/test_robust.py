@@ -5,7 +5,7 @@ import pytest
 
 from bench import guard as bench
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.train import loop
+from hpcai.train import step_functions
 from tests.train.test_guard import distance
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -20,13 +20,13 @@ def train(ranks=4, **options):
 
 def spoil(monkeypatch, ranks, factor):
     """Multiply the samples of these ranks."""
-    batch_of = loop.batch_of
+    batch_of = step_functions.batch_of
 
     def spoiled(dataset, options, replica, *more):
         x, target, samples = batch_of(dataset, options, replica, *more)
         return x * np.float32(factor if replica.mesh.dp.rank in ranks else 1), target, samples
 
-    monkeypatch.setattr(loop, "batch_of", spoiled)
+    monkeypatch.setattr(step_functions, "batch_of", spoiled)
 
 
 @pytest.mark.parametrize("options", [{}, {"class_weights": "balanced"}, {"loss_reduction": "sum", "lr": 0.01}], ids=str)

@@ -9,7 +9,8 @@ from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.errors import NonFiniteError
-from hpcai.train import signals, step_sums
+from hpcai.run import signals
+from hpcai.train import step_sums
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 from tests.train.test_loop import final, options, train

@@ -17,8 +17,8 @@ import numpy as np
 from hpcai.checkpoint import format, naming, storage
 from hpcai.comm import threads
 from hpcai.data.dataset import Dataset
-from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.saving import Saver
+from hpcai.run.saving import Saver
+from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.options import parser
 from hpcai.train.replica import new_replica
@@ -59,13 +59,13 @@ def child(folder, options, seed, pipe):
         place = storage.open_store(folder)
         comm.on_root(place.discard)
         step = comm.on_root(lambda: int((["step-0", *place.names()])[-1].split("-")[1]))
-        saver = Saver(replica, comm, place, keep=2)
+        saver = Saver(comm, place, 2, replica.votes)
         while True:
             step += 1
             for entry in replica.persistent():
                 if entry.placement in ("replicated", "shard"):
                     entry.array[...] = value(step, entry.name)
-            resume.save(options, replica, Progress(step), saver)
+            saver.save(ReplicaState(options, replica, Progress(step)), step)
             if step % 2:  # as steps do; else as at the end
                 while saver._writing is not None:
                     counted = replica.votes.copy()

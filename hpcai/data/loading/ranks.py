@@ -7,7 +7,6 @@ import mmap
 import operator
 import os
 import pickle
-import sys
 import threading
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -22,7 +21,7 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.comm.message import MESSAGE_BYTES
 from hpcai.comm.pickles import picklable_error
 from hpcai.comm.transport.shared_memory import mapping
-from hpcai.core import memory
+from hpcai.core import log, memory
 from hpcai.core.text import counted, in_bytes
 from hpcai.core.xp import Array
 from hpcai.errors import DataError
@@ -235,11 +234,9 @@ class NodeBuffer:
         """Warn on rank 0, once in a process, if some ranks cannot share. what: the data that they then hold."""
         if self.alone and self._is_root and not _has_warned.is_set():
             _has_warned.set()
-            print(
-                f"hpcai: warning: {mapping.FOLDER} is too small or not shared, so "
-                f"{counted(self.alone.bit_count(), 'rank holds', 'ranks hold')} {what} in private memory",
-                file=sys.stderr,
-                flush=True,
+            log.warn(
+                f"{mapping.FOLDER} is too small or not shared, so "
+                f"{counted(self.alone.bit_count(), 'rank holds', 'ranks hold')} {what} in private memory"
             )
 
     def array(self, size: int) -> Array:

@@ -28,7 +28,7 @@ from hpcai.nn.models import Model
 from hpcai.nn.split import Split
 from hpcai.parallel.mesh import Mesh
 from hpcai.train.builders import new_tokens
-from hpcai.train.checkpoints import source_model, target
+from hpcai.train.checkpoints import places, source_model
 from hpcai.train.options.options import Options
 
 
@@ -128,7 +128,7 @@ def _identity(options: Options, dataset: Dataset, source: CheckpointReader, runn
     settings = adapters_of(options)
     assert settings is not None
     identity = {"lora_rank": settings.rank, "lora_alpha": settings.alpha, "lora_targets": list(settings.targets)}
-    checkpoint = target.newest(options)
+    checkpoint = places.resumed_checkpoint(options)
     resumed = {} if checkpoint is None else checkpoint.meta["identity"]
     if "base" in resumed and source.has_digest(resumed["base"]):
         return identity | {name: resumed[name] for name in ("base", "lora_tokens") if name in resumed}

@@ -5,11 +5,11 @@ Each checkpoint stores the identity, and only a run with the same identity may r
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 from hpcai.checkpoint import adapters, weights
 from hpcai.checkpoint.format import CheckpointReader
+from hpcai.core import log
 from hpcai.core.text import short_repr
 from hpcai.data.fingerprint import Contents
 from hpcai.data.fingerprint import changed as changed_data
@@ -113,9 +113,7 @@ def _check_data(checkpoint: CheckpointReader, replica: Replica) -> None:
     """Raise CheckpointError if the contents of the data have changed; their location may change."""
     before, now = checkpoint.meta.get("data"), data_of(replica)
     if not isinstance(before, dict) or now is None:
-        print(
-            f"hpcai: warning: {checkpoint.path} does not describe its data, so data are not compared", file=sys.stderr, flush=True
-        )
+        log.warn(f"{checkpoint.path} does not describe its data, so data are not compared")
     elif difference := changed_data(before, now):
         raise CheckpointError(
             f"checkpoint {checkpoint.path} was made with other data: {difference}; "

@@ -5,7 +5,6 @@ from __future__ import annotations
 from hpcai.checkpoint import adapters, finding, weights
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
-from hpcai.comm import patience
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import CheckpointError
 from hpcai.nn import models
@@ -15,7 +14,7 @@ from hpcai.nn.models import Model
 def download(path: str | None, comm: Communicator) -> None:
     """Download the weights if a path names a model on the hub, however long that takes. Collective. Raises: CheckpointError."""
     if path and comm.on_root(lambda: hub.is_name(path)):
-        patience.on_root(comm, lambda: finding.newest(path).fetch())
+        comm.on_root(lambda: finding.newest(path).fetch(), slow=True)
 
 
 def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from hpcai.checkpoint import naming
+from hpcai.core import log
 from hpcai.errors import CheckpointError, DataError, RankFailed, UsageError
 from hpcai.train.checkpoints import resume
 from hpcai.train.options.options import Options
@@ -53,7 +54,7 @@ class FolderUndo:
                 if self._asides and not has_begun() and (has_moved or isinstance(refusal, REFUSALS)):
                     self._restore()
             except OSError as error:
-                print(f"hpcai: warning: the run's folder could not be restored: {error}", file=sys.stderr)
+                log.warn(f"the run's folder could not be restored: {error}")
             raise
 
     def _restore(self) -> None:

@@ -19,9 +19,9 @@ from hpcai.ops import blas
 from hpcai.train.history import Progress
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Decided, Replica
-from hpcai.train.run import RankState, TrainingRun
 from hpcai.train.setup.data import broadcast_dataset, load_local
 from hpcai.train.state import transfer
+from hpcai.train.training import RankState, Training
 
 QUIET_S = 0.25
 """New ranks are started after this long without a failure. Ranks often fail within moments of one another. If a rank fails while
@@ -29,39 +29,41 @@ Open MPI starts others, Open MPI and its launcher wait for ever.
 """
 
 
-def use_spares(run: TrainingRun) -> bool:
+def use_spares(training: Training) -> bool:
     """Replace failed ranks by spare ranks, if there are any. Collective; the spare ranks take part (spares.py).
 
     Return False, on all ranks, if another rank failed meanwhile. The caller must then find the surviving ranks again.
     """
-    membership = run.membership
+    membership = training.membership
     if not membership.spares_needed:
         return True
 
     def welcomed() -> RankState:
         transport = membership.with_spares()
         assert transport is not None
-        return _welcome(run, Communicator(transport))
+        return _welcome(training, Communicator(transport))
 
     state = run_and_agree(membership.world, welcomed, membership.given_up)
     if state is None:
         return False
     membership.spares -= membership.spares_needed
-    run.switch_to(*state)
+    training.switch_to(*state)
     return True
 
 
-def spawn_ranks(run: TrainingRun) -> bool:
+def spawn_ranks(training: Training) -> bool:
     """Start as many ranks as are missing, and send them the state. Continue without them if they do not start. Collective.
 
     Return False, on all ranks, if one of the earlier ranks failed meanwhile. The caller must then find the surviving ranks again.
     """
-    transport, larger, failure = run.membership.world, None, "a new one failed"
+    transport, larger, failure = training.membership.world, None, "a new one failed"
     time.sleep(QUIET_S)
     if not transport.all_agree(True):
         return False
     try:
-        larger = transport.grow(run.membership.target_size - run.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"])
+        larger = transport.grow(
+            training.membership.target_size - training.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"]
+        )
     except (RankFailed, LaunchError) as error:
         failure = str(error)
     if not transport.all_agree(
@@ -70,32 +72,38 @@ def spawn_ranks(run: TrainingRun) -> bool:
         if larger is not None:
             larger.revoke()
     elif larger is not None:
-        state = run_and_agree(larger, lambda: _welcome(run, Communicator(larger), with_data=True), run.membership.given_up)
+        state = run_and_agree(
+            larger, lambda: _welcome(training, Communicator(larger), with_data=True), training.membership.given_up
+        )
         if state is not None:
-            run.membership.world = larger
-            run.switch_to(*state)
+            training.membership.world = larger
+            training.switch_to(*state)
             return True
     if not transport.all_agree(True):
         return False
-    run.reporter.say(f"the failed ranks were not replaced ({failure})")
+    training.reporter.say(f"the failed ranks were not replaced ({failure})")
     return True
 
 
-def _welcome(run: TrainingRun, comm: Communicator, with_data: bool = False) -> RankState:
+def _welcome(training: Training, comm: Communicator, with_data: bool = False) -> RankState:
     """Send options and state to the replacements, the last ranks of `comm`, and the data if they lack them. Collective; the
     replacements call `join`.
     """
     comm.transport.connect_all()
-    now = run.progress, run.replica.decided, run.summed_votes
-    before = run.reporter.recoveries, run.lost, run.failed_at
-    share_of_cores, token = host.cores_per_rank(), run.reporter.token
-    invitation = Invitation(run.options, *now, run.membership.target_size, share_of_cores, *before, token, run.in_script)
+    now = training.progress, training.replica.decided, training.summed_votes
+    before = training.run.recoveries, training.lost, training.failed_at
+    share_of_cores, token = host.cores_per_rank(), training.run.locks.token
+    invitation = Invitation(
+        training.options, *now, training.membership.target_size, share_of_cores, *before, token, training.in_script
+    )
     comm.broadcast_object(invitation)
     if with_data:
-        broadcast_dataset(comm, lambda: run.dataset)
-    alive = set(range(run.comm.size))
-    fresh = transfer.rebuild_replica(run.options, run.dataset, comm, run.replica, alive, run.replica.decided, joined=True)
-    return RankState(comm, fresh, run.progress)
+        broadcast_dataset(comm, lambda: training.dataset)
+    alive = set(range(training.comm.size))
+    fresh = transfer.rebuild_replica(
+        training.options, training.dataset, comm, training.replica, alive, training.replica.decided, joined=True
+    )
+    return RankState(comm, fresh, training.progress)
 
 
 class Invitation(NamedTuple):
@@ -113,7 +121,7 @@ class Invitation(NamedTuple):
     token: str
     """The token of the run's locks."""
     in_script: bool
-    """See TrainingRun.in_script."""
+    """See Training.in_script."""
 
 
 def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation, Dataset, Replica]:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import run_and_agree
+from hpcai.comm.rank_failure import Membership, run_and_agree, training_ranks
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import NonFiniteError, RanksLost, StallError, UsageError
 from hpcai.strategies.sharded import Sharded
@@ -34,8 +34,8 @@ from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.private import ledger
 from hpcai.train.replica import Decided, Replica
-from hpcai.train.run import RankState, RunTrainer, TrainingRun
 from hpcai.train.state import transfer
+from hpcai.train.training import RankState, RunTrainer, Training
 
 
 class SurvivorReport(NamedTuple):
@@ -49,80 +49,79 @@ class SurvivorReport(NamedTuple):
     shards: list[int]
 
 
-def recover(run: TrainingRun) -> None:
-    """Continue `run` on the surviving ranks, at the same step on all. Each rank that noticed a failure calls this function.
+def recover(training: Training) -> None:
+    """Continue `training` on the surviving ranks, at the same step on all. Each rank that noticed a failure calls this function.
 
     Spare ranks replace failed ranks; with --elastic grow, new ranks are started for those still missing.
 
     Raises, on all ranks alike: RanksLost if the only copies of a shard were on failed ranks; StallError if the same step has
     stalled twice although no rank failed.
     """
-    began, before, run.failed_at = perf_counter(), run.comm.size, time.time()
-    names, run.lost = list(range(before)), []
-    _regroup(run, names)
-    if not run.lost:
-        _require_recoverable(run)
-    finish_recovery(run, names)
-    run.reporter.recovered(run.lost, before, perf_counter() - began, run.membership.spares)
+    began, before, training.failed_at = perf_counter(), training.comm.size, time.time()
+    names, training.lost = list(range(before)), []
+    _regroup(training, names)
+    if not training.lost:
+        _require_recoverable(training)
+    finish_recovery(training, names)
+    training.run.note_recovery(training.lost, before, perf_counter() - began)
+    training.run.announce_recovery(f"; {training.membership.spares} spare left" if training.options.spare_ranks else "")
 
 
-def _require_recoverable(run: TrainingRun) -> None:
+def _require_recoverable(training: Training) -> None:
     """Raise StallError if the same step stalls a second time without a failed rank."""
-    step_number = run.progress.step
-    if run.repeated == step_number:
-        job.adopt(run.comm)
+    step_number = training.progress.step
+    if training.repeated == step_number:
+        job.adopt(training.comm)
         raise StallError(f"ranks stalled twice after step {step_number:,} although none has failed; see --stall-timeout")
-    run.repeated = step_number
+    training.repeated = step_number
 
 
-def finish_recovery(run: TrainingRun, names: list[int]) -> None:
+def finish_recovery(training: Training, names: list[int]) -> None:
     """Complete a recovery, on surviving and joining ranks, once the surviving ranks have found each other. Start new ranks if
     some are still missing, and rebuild all that depends on the ranks. Collective. names: the former numbers of the ranks.
     """
-    while not _replace_missing(run):
-        _regroup(run, names)
-    job.adopt(run.comm)
-    timeouts.start_watchdog(run.comm)
-    run.saver, run.saved_step = (
-        run.saver.for_new_group(run.replica, run.comm),
-        0,
-    )  # all write a checkpoint due now, unless it exists
-    run.resized()
-    run.reporter.switch_ranks(run.comm, run.replica, run.progress)
+    while not _replace_missing(training):
+        _regroup(training, names)
+    job.adopt(training.comm)
+    timeouts.start_watchdog(training.comm)
+    training.switch_to(RankState(training.comm, training.replica, training.progress))  # ranks that have joined do so too
+    training.resized()
 
 
-def _replace_missing(run: TrainingRun) -> bool:
+def _replace_missing(training: Training) -> bool:
     """Start missing ranks. Return False, on all ranks, if another rank failed meanwhile."""
-    if run.options.elastic != "grow" or run.comm.size >= run.membership.target_size:
+    if training.options.elastic != "grow" or training.comm.size >= training.membership.target_size:
         return True
     with deadlines.collective_deadline("the start of new ranks", RanksLost.exit_code, job.JOIN_TIMEOUT_S):
-        return newcomers.spawn_ranks(run)
+        return newcomers.spawn_ranks(training)
 
 
-def _regroup(run: TrainingRun, names: list[int]) -> None:
-    """Continue on the surviving ranks, with spare ranks for failed ones. Move the names of failed ranks to run.lost."""
+def _regroup(training: Training, names: list[int]) -> None:
+    """Continue on the surviving ranks, with spare ranks for failed ones. Move the names of failed ranks to training.lost."""
     with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         while True:
-            failed = _shrink(run)
-            run.lost += [name for rank, name in enumerate(names) if rank in failed]
+            failed = _shrink(training)
+            training.lost += [name for rank, name in enumerate(names) if rank in failed]
             names[:] = [name for rank, name in enumerate(names) if rank not in failed]
-            if newcomers.use_spares(run):
+            if newcomers.use_spares(training):
                 return
 
 
-def _shrink(run: TrainingRun) -> list[int]:
+def _shrink(training: Training) -> list[int]:
     """Continue on the surviving ranks; return the failed ones."""
-    membership, outcome = run.membership, None
+    membership, outcome = training.membership, None
 
     def among_survivors() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
         transport = membership.training()
         assert transport is not None
         comm = Communicator(transport)
         try:
-            reports = comm.allgather_object(SurvivorReport(run.comm.rank, run.replica.decided, _shards(run.replica)))
-            state = _rebuild(run, comm, reports)
-            old, new = run.replica, state.replica
-            return state, reports, old.strategy.hand_over(old.state, new.state, RunTrainer(run, new))
+            reports = comm.allgather_object(
+                SurvivorReport(training.comm.rank, training.replica.decided, _shards(training.replica))
+            )
+            state = _rebuild(training, comm, reports)
+            old, new = training.replica, state.replica
+            return state, reports, old.strategy.hand_over(old.state, new.state, RunTrainer(training, new))
         except (RanksLost, NonFiniteError):
             job.adopt(comm)
             membership.spares = 0  # spare ranks receive no message, and end when no training rank is left
@@ -132,30 +131,29 @@ def _shrink(run: TrainingRun) -> list[int]:
         membership.shrink()
         outcome = run_and_agree(membership.world, among_survivors, membership.given_up)  # None: another rank failed meanwhile
     state, reports, steps = outcome[0]
-    failed = sorted(set(range(run.comm.size)) - {report.rank for report in reports})
-    run.switch_to(state)
-    run.reporter.switch_ranks(run.comm, run.replica, run.progress)
+    failed = sorted(set(range(training.comm.size)) - {report.rank for report in reports})
+    training.switch_to(state)
     for report in steps:
-        run.completed(report)
+        training.completed(report)
     return failed
 
 
-def _rebuild(run: TrainingRun, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
-    """Return this rank's state among fewer ranks, at the same step. Collective. `run` stays usable for another attempt."""
-    alive, old = {report.rank for report in reports}, run.replica
-    _require_shards(run, {rank for report in reports for rank in report.shards})
-    _align_step(run, reports)
+def _rebuild(training: Training, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
+    """Return this rank's state among fewer ranks, at the same step. Collective. `training` stays usable for another attempt."""
+    alive, old = {report.rank for report in reports}, training.replica
+    _require_shards(training, {rank for report in reports for rank in report.shards})
+    _align_step(training, reports)
     # The longest history counts, and of equally long ones the lowest rank's.
-    _, negated_rank = comm.allreduce_object((run.progress.epochs, -comm.rank), max)
-    progress = Progress(**comm.broadcast_object(dataclasses.asdict(run.progress), -negated_rank))
+    _, negated_rank = comm.allreduce_object((training.progress.epochs, -comm.rank), max)
+    progress = Progress(**comm.broadcast_object(dataclasses.asdict(training.progress), -negated_rank))
     if progress.privacy is not None:
         ledger.count_repetition(progress.privacy)
     if old.role.servers and not old.role.lockstep and comm.size == 1:
         raise RanksLost(
-            f"a single rank is left, but --strategy {run.options.strategy} needs a worker and a server; start again with "
+            f"a single rank is left, but --strategy {training.options.strategy} needs a worker and a server; start again with "
             "--resume auto to continue from the last checkpoint"
         )
-    fresh = transfer.rebuild_replica(run.options, run.dataset, comm, old, alive, old.decided, joined=False)
+    fresh = transfer.rebuild_replica(training.options, training.dataset, comm, old, alive, old.decided, joined=False)
     return RankState(comm, fresh, progress)
 
 
@@ -164,12 +162,12 @@ def _shards(replica: Replica) -> list[int]:
     return [replica.mesh.dp.rank, *(entry.source_rank for entry in replica.persistent() if entry.placement == "mirror")]
 
 
-def _require_shards(run: TrainingRun, shards: Collection[int]) -> None:
+def _require_shards(training: Training, shards: Collection[int]) -> None:
     """Raise RanksLost unless the survivors have all shards. shards: the former ranks whose shards they have."""
-    entries, base = run.replica.persistent(), find_state(run.replica.state, Sharded)
+    entries, base = training.replica.persistent(), find_state(training.replica.state, Sharded)
     if base is None or all(entry.placement != "shard" for entry in entries):
         return
-    lost = [rank for rank in range(run.comm.size) if base.owned_by(rank) and rank not in shards]
+    lost = [rank for rank in range(training.comm.size) if base.owned_by(rank) and rank not in shards]
     if lost:
         raise RanksLost(
             f"rank {lost[0]}'s share of the optimizer state is lost: all ranks with a copy have failed; start again with "
@@ -177,9 +175,9 @@ def _require_shards(run: TrainingRun, shards: Collection[int]) -> None:
         )
 
 
-def _align_step(run: TrainingRun, reports: list[SurvivorReport]) -> None:
+def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
     """Bring this rank to the step of the others: finish a decided step, or undo the changes of an undecided one."""
-    replica, step_number = run.replica, run.progress.step
+    replica, step_number = training.replica, training.progress.step
     if not replica.role.lockstep:  # a failure finds such ranks at the same point: see Strategy.together
         return
     decided = max(
@@ -192,10 +190,23 @@ def _align_step(run: TrainingRun, reports: list[SurvivorReport]) -> None:
         if replica.decided is None or replica.decided[0] != step_number:
             replica.decided, replica.updated = decided, False
         if not replica.updated:
-            step.update(replica, totals, step_number, run.schedule(step_number))
-        run.completed(StepReport(totals.loss_sum, totals.targets, totals.grad_norm, totals.comm_s, totals.comm_s, totals.votes))
+            step.update(replica, totals, step_number, training.schedule(step_number))
+        training.completed(
+            StepReport(totals.loss_sum, totals.targets, totals.grad_norm, totals.comm_s, totals.comm_s, totals.votes)
+        )
     else:
         replica.undo.restore(step_number, replica.persistent())
+
+
+def prepare(options: Options, comm: Communicator) -> Membership:
+    """Return the ranks that train and those that wait, prepared for failures. Collective. Raises: UsageError."""
+    check(options, comm)
+    timeouts.survive_timeouts(False)  # undo the setting of an earlier run in this process
+    spares = options.spare_ranks
+    membership = Membership(comm.transport, training_ranks(comm.size, spares), spares, spares)
+    if options.elastic == "shrink":
+        membership.prepare()
+    return membership
 
 
 def check(options: Options, comm: Communicator) -> None:

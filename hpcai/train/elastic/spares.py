@@ -13,7 +13,7 @@ import signal
 import sys
 from typing import NamedTuple
 
-from hpcai.comm import deadlines, handlers, threads
+from hpcai.comm import deadlines, handlers, job, threads
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership, run_and_agree
 from hpcai.comm.watchdog import timeouts
@@ -23,10 +23,10 @@ from hpcai.train.elastic import newcomers
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica, new_replica
-from hpcai.train.run import batch_of, sample_buffer
 from hpcai.train.setup import memory_check
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
+from hpcai.train.training import batch_of, sample_buffer
 
 
 class Takeover(NamedTuple):
@@ -51,6 +51,17 @@ def warm_up(options: Options, dataset: Dataset) -> None:
             replica = new_replica(options, dataset, threads.alone())
             x, target, samples = batch_of(dataset, options, replica, 0, sample_buffer(dataset, 1, replica))
             train_step(replica, x, target, samples, 0, 0.0)
+
+
+def training_ranks(options: Options, dataset: Dataset, membership: Membership, comm: Communicator) -> Communicator | None:
+    """Return the communicator of the ranks that train; None on a spare rank. Collective."""
+    if not options.spare_ranks:
+        return comm
+    warm_up(options, dataset)
+    ranks = comm.split(0 if comm.rank < membership.target_size else None)
+    if ranks is not None:
+        job.adopt(ranks)
+    return ranks
 
 
 def stand_by(options: Options, dataset: Dataset, membership: Membership) -> Takeover:

@@ -5,10 +5,10 @@ Only a limit past which results would be wrong refuses a run. The others are est
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from typing import NamedTuple
 
+from hpcai.core import log
 from hpcai.errors import UsageError
 from hpcai.reduce import integer_sum
 from hpcai.strategies import named as strategies
@@ -102,7 +102,7 @@ def warn(options: Options, dp: int) -> None:
     """Print a warning for each limit that the run passes. On rank 0."""
     for limit in _passed(options, dp):
         problem = f"{limit.option} may be slow on more than {limit.max_ranks:,} data-parallel ranks, since {limit.reason}"
-        print(f"hpcai: warning: {problem}; if it is, {limit.advice}", file=sys.stderr, flush=True)
+        log.warn(f"{problem}; if it is, {limit.advice}")
 
 
 def _passed(options: Options, dp: int) -> list[RankLimit]:

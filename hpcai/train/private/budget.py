@@ -7,12 +7,12 @@ from pathlib import Path
 import numpy as np
 
 from hpcai.checkpoint import finding, privacy
-from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
 from hpcai.data.dataset import Dataset, take
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import per_sample
+from hpcai.run.run import Run
 from hpcai.train.builders import parts
 from hpcai.train.checkpoints import resume
 from hpcai.train.history import Progress
@@ -20,7 +20,7 @@ from hpcai.train.options.options import Options
 from hpcai.train.private import accounting, ledger
 from hpcai.train.private.step import Mechanism, private_step
 from hpcai.train.replica import Replica
-from hpcai.train.run import TrainingRun
+from hpcai.train.training import Training
 
 DEFAULT_CLIP = 1.0
 
@@ -38,12 +38,13 @@ def require(options: Options, dataset: Dataset) -> None:
     per_sample.require(parts.build_model(options, dataset), *take(dataset, np.zeros(1, np.int64), rows, train=False), rows.dtype)
 
 
-def start(options: Options, dataset: Dataset, replica: Replica, comm: Communicator, folder: Path) -> Progress:
+def start(options: Options, dataset: Dataset, replica: Replica, run: Run) -> Progress:
     """Return the progress as `resume.start` does, with a ledger of all earlier steps and the noise of this start. Collective.
 
     Raises: UsageError if the budget is spent; CheckpointError if the spent budget is unknown. Both before any file is moved.
     """
-    resumed = resume.restored(options, replica, comm)
+    folder = Path(options.run_dir or "runs")
+    resumed = resume.restored(options, replica, run.resume)
 
     def opened() -> ledger.Ledger:
         earlier = _fresh_starts(options, folder) if resumed is None else _resumed_starts(resumed, folder)
@@ -51,8 +52,8 @@ def start(options: Options, dataset: Dataset, replica: Replica, comm: Communicat
         step = 0 if resumed is None else resumed.step
         return ledger.opened(earlier, dict(options.private or ()), rate, step, parts.total_steps(options, dataset))
 
-    book = comm.on_root(opened)
-    progress = resumed or resume.start(options, replica, comm, folder)
+    book = run.comm.on_root(opened)
+    progress = resumed or resume.start_afresh(options, replica)
     progress.privacy = book
     return progress
 
@@ -79,57 +80,60 @@ def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
     return ledger.merged(saved, listed)
 
 
-def announce(run: TrainingRun) -> None:
+def announce(training: Training) -> None:
     """Print the guarantee that the run will have at its end, and what the guarantee leaves out. On rank 0."""
-    book, step, dataset = run.progress.privacy, run.progress.step, run.dataset
+    book, step, dataset = training.progress.privacy, training.progress.step, training.dataset
     assert book is not None
-    last, current = ledger.last_step(book, step, run.total), book["starts"][-1]
+    last, current = ledger.last_step(book, step, training.total), book["starts"][-1]
     steps = accounting.with_more(
         ledger.counts(book["starts"]), current["sample_rate"], current["noise_multiplier"], max(0, last - step)
     )
     epsilon = accounting.rounded_up(accounting.epsilon(steps, book["delta"]))
     unit = f"windows of {counted(dataset.context, dataset.unit[:-1])}" if dataset.context else "training samples"
     public = "the last tenth of the text, which is for testing" if dataset.context else "the test samples"
-    run.reporter.say(
+    training.reporter.say(
         f"hpcai: private: noise multiplier {current['noise_multiplier']:g} gives each of {dataset.train_samples:,} {unit} "
         f"epsilon {epsilon:g} at delta {book['delta']:g}. Not protected: {public}"
-        f"{', and the data from which --weights learnt' if run.options.weights else ''}"
+        f"{', and the data from which --weights learnt' if training.options.weights else ''}"
     )
-    if last < run.total:
-        run.reporter.say(f"hpcai: private: steps that were lost count too, so the budget ends the run after step {last:,}")
+    if last < training.total:
+        training.reporter.say(f"hpcai: private: steps that were lost count too, so the budget ends the run after step {last:,}")
 
 
-def settle(run: TrainingRun) -> None:
+def settle(training: Training) -> None:
     """List exactly the steps that were made, and shorten the run to the steps that its budget still allows. Collective.
 
     The loop calls this before its first step, after a recovery, and when it ends. Raises: OSError; UsageError if failures
     have left no step at all.
     """
-    if (book := run.progress.privacy) is not None:
-        _write(run, book["starts"][-1]["steps"])
-        run.total = ledger.last_step(book, run.progress.step, run.total)
-        if not run.total:
+    if (book := training.progress.privacy) is not None:
+        _write(training, book["starts"][-1]["steps"])
+        training.total = ledger.last_step(book, training.progress.step, training.total)
+        if not training.total:
             raise UsageError("--private: steps in which ranks failed have spent the whole budget")
 
 
-def make_step(run: TrainingRun) -> None:
+def make_step(training: Training) -> None:
     """Reserve the next step in the ledger's file if it is not reserved yet, and make it. Collective. Raises: OSError."""
-    book, replica, step = run.progress.privacy, run.replica, run.progress.step
+    book, replica, step = training.progress.privacy, training.replica, training.progress.step
     assert book is not None
     current = book["starts"][-1]
-    if current["steps"] >= run.reserved_steps:
-        _write(run, ledger.reservation(book, run.total))
-    clip, batch = dict(run.options.private or ()).get("clip", DEFAULT_CLIP), min(run.options.batch, run.dataset.train_samples)
+    if current["steps"] >= training.reserved_steps:
+        _write(training, ledger.reservation(book, training.total))
+    clip, batch = (
+        dict(training.options.private or ()).get("clip", DEFAULT_CLIP),
+        min(training.options.batch, training.dataset.train_samples),
+    )
     mechanism = Mechanism(current["sample_rate"], current["noise_multiplier"], clip, batch)
-    if run.options.elastic != "never":
+    if training.options.elastic != "never":
         replica.undo.save(step, replica.persistent())
-    with run.reporter.waiting.timing_step():
-        report = private_step(replica, run.dataset, mechanism, step, run.schedule(step))
-    run.completed(report)
+    with training.reporter.waiting.timing_step():
+        report = private_step(replica, training.dataset, mechanism, step, training.schedule(step))
+    training.completed(report)
 
 
-def _write(run: TrainingRun, steps: int) -> None:
-    book = run.progress.privacy
+def _write(training: Training, steps: int) -> None:
+    book = training.progress.privacy
     assert book is not None
-    run.comm.on_root(lambda: ledger.write(run.folder / ledger.FILE, book, steps))
-    run.reserved_steps = steps
+    training.comm.on_root(lambda: ledger.write(training.folder / ledger.FILE, book, steps))
+    training.reserved_steps = steps

@@ -32,15 +32,15 @@ from hpcai.strategies import named as strategies
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.train.builders import class_weights, parts
 from hpcai.train.builders import device as placement
-from hpcai.train.checkpoints import initial_weights, resume
+from hpcai.train.checkpoints import initial_weights, places, resume
 from hpcai.train.options import remarks
 from hpcai.train.options.options import Options
 from hpcai.train.rehearsal import lr_finder
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.reporting import outputs
-from hpcai.train.run import batch_of, sample_buffer
 from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
 from hpcai.train.step import train_step
+from hpcai.train.training import batch_of, sample_buffer
 
 TIMED_STEPS = 6
 """The number of steps that --dry-run times. The first step does not count, since it loads the kernels."""
@@ -61,7 +61,7 @@ def _rehearse(options: Options, comm: Communicator) -> None:
     options = placement.resolve(options, comm)
     options, dataset = data.load_checked(options, comm, comm.size)
     dataset = class_weights.resolve(options, dataset, comm)
-    comm.on_root(lambda: resume.require_checkpoint(options))
+    comm.on_root(lambda: places.require_checkpoint(options))
     if options.find_lr:
         comm.on_root(lambda: outputs.require_writable(options))
     options = kept_zeros.resolve(options, comm)
@@ -137,9 +137,9 @@ def _describe(
     options: Options, dataset: Dataset, replica: Replica, comm: Communicator, layers: list[LayerSummary], activation_bytes: int
 ) -> None:
     """Print what would be trained, then time some steps. Collective. Raises: the errors of a run before its first step."""
-    progress = resume.restored(options, replica, comm)
+    progress = resume.restored(options, replica)
     if progress is None:
-        comm.on_root(lambda: resume.require_free(options))
+        comm.on_root(places.folder_of(options).require_free)
         replica.strategy.restored(replica.state)
     done, total = 0 if progress is None else progress.step, parts.total_steps(options, dataset)
     by_use = comm.allreduce_object(persistent_bytes(replica), _larger_by_use)

@@ -13,9 +13,9 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.reduce.advice import Prediction, best, measure_seconds
+from hpcai.run import signals
 from hpcai.strategies.decentralised.gossip import mix_into, peers
 from hpcai.strategies.decentralised.topology import TOPOLOGIES
-from hpcai.train import signals
 from hpcai.train.options.options import Options
 from hpcai.train.replica import new_replica
 from hpcai.train.setup import auto_compress, memory_check

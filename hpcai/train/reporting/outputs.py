@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 
 from hpcai.checkpoint.pretrained import hub
@@ -13,6 +12,7 @@ from hpcai.data.chat import ChatTemplate
 from hpcai.data.text import FILE
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import UsageError
+from hpcai.run.sinks import Monitoring
 from hpcai.train.options.options import Options
 
 
@@ -37,37 +37,17 @@ def tensorboard_folder(options: Options) -> Path:
     return Path(options.run_dir or "runs") / "tensorboard"
 
 
-def address(port: str) -> tuple[str, int]:
-    """Return host and port of --metrics-port."""
-    host, _, number = port.rpartition(":")
-    return host.strip("[]"), int(number)
-
-
 def require_packages(options: Options) -> None:
     """Raise UsageError if a package that an option needs is not installed."""
-    packages = {
-        "prometheus_client": options.metrics_textfile or options.metrics_port,
-        "tensorboardX": options.tensorboard,
-    }
-    for package, needed in packages.items():
-        if needed and find_spec(package) is None:
-            option = "--tensorboard" if package == "tensorboardX" else "--metrics-textfile and --metrics-port"
-            raise UsageError(f"{option} needs {package}: pip install {package}")
+    Monitoring(options.metrics_file, options.metrics_textfile, options.metrics_port, options.tensorboard).require_packages()
 
 
 def require_writable(options: Options) -> None:
-    """Raise UsageError for a file that cannot be written, even if it is opened only at the run's end, and for a port that cannot
-    be used. Call it on rank 0.
-    """
-    require_packages(options)
+    """Raise UsageError for a file that cannot be written, even if it is opened only at the run's end. Call it on rank 0."""
     model = hub.folder_of(options.weights) if options.weights else None
     for name, folder in (("--run-dir", options.run_dir), ("--checkpoint-dir", options.checkpoint_dir)):
         if model and folder and Path(folder).resolve() == model.resolve():
             raise UsageError(f"{name} {folder} is the folder of --weights, whose files the run would replace; give another one")
-    if options.metrics_port:
-        from hpcai.monitor.exposition import require_free
-
-        require_free(*address(options.metrics_port))
     paths = [Path(os.path.realpath(path)) for path in files(options)]
     for i, path in enumerate(paths):
         if path in paths[:i]:

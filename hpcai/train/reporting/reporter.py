@@ -8,30 +8,31 @@ import json
 import platform
 import statistics
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from functools import partial
 from math import isfinite, log
 from pathlib import Path
-from time import perf_counter, time
+from time import perf_counter
 from typing import Any
 
 import numpy as np
 
-from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.tuning_cache import machine
 from hpcai.core import strict_json
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
 from hpcai.data.dataset import Dataset, constant_score
 from hpcai.inference import metrics
-from hpcai.monitor import Sink, energy, journal
+from hpcai.monitor import energy, journal
 from hpcai.monitor.event import Kind
-from hpcai.monitor.steps import KEPT_STEPS, MetricsFile
+from hpcai.monitor.steps import KEPT_STEPS
+from hpcai.run.progress_line import ProgressLine
+from hpcai.run.run import Run
+from hpcai.run.step_log import read_summary, write_summary
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.lock import Locks
 from hpcai.train.history import Progress
 from hpcai.train.options import remarks
 from hpcai.train.options.options import Options
@@ -39,9 +40,7 @@ from hpcai.train.private import accounting, ledger
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries
-from hpcai.train.reporting.progress_line import ProgressLine
 from hpcai.train.reporting.rank_stats import RankStats
-from hpcai.train.reporting.sinks import Sinks
 from hpcai.train.reporting.stragglers import WaitTimer
 from hpcai.train.state.arrays import whole_layout
 
@@ -50,57 +49,42 @@ RECENT_STEPS, NOISE = 10, 1.2
 
 
 class Reporter:
-    """All reports of one run. Every rank makes the same calls; only rank 0 prints and writes."""
+    """The reports of training, through the run's events. Every rank makes the same calls; only rank 0 prints and writes."""
 
     def __init__(
-        self,
-        options: Options,
-        comm: Communicator,
-        dataset: Dataset,
-        replica: Replica,
-        progress: Progress,
-        total: int,
-        per_epoch: int,
-        locks: Locks | None = None,
-        sinks: Sequence[Sink] = (),
+        self, run: Run, options: Options, dataset: Dataset, replica: Replica, progress: Progress, total: int, per_epoch: int
     ):
-        self.options, self.comm, self.dataset, self.replica, self.progress = options, comm, dataset, replica, progress
-        self.total, self.per_epoch, self.silent = total, per_epoch, comm.rank != 0
-        self.folder, self.locks, self.sinks = Path(options.run_dir or "runs"), locks, Sinks(options, sinks, lambda: self.comm)
+        self.run, self.options, self.dataset, self.replica, self.progress = run, options, dataset, replica, progress
+        self.total, self.per_epoch = total, per_epoch
+        self.folder = Path(options.run_dir or "runs")
         self.metrics_path = outputs.metrics_path(options)
         self.first = progress.step
         self.started = self.epoch_started = perf_counter()
         self.reports: list[StepReport] = []
-        self.last: deque[tuple[int, float, StepReport]] = deque(maxlen=KEPT_STEPS)
-        self.metrics: MetricsFile | None = None
-        self.recoveries: list[dict[str, Any]] = []
+        self.last: deque[StepReport] = deque(maxlen=KEPT_STEPS)
         self.corruptions: list[dict[str, Any]] = []
         self.checked_steps = 0
-        self.waiting, self.rank_stats = WaitTimer(comm, replica.role.servers), RankStats(replica, self.folder)
-        self.saved = progress.step
+        self.waiting, self.rank_stats = WaitTimer(run.comm, replica.role.servers), RankStats(replica, self.folder)
         self.has_warned = False
+        run.options = dataclasses.asdict(options)
+        run.new_line = partial(ProgressLine, total, per_epoch, unit=dataset.unit)
+
+    @property
+    def comm(self) -> Communicator:
+        """The ranks that train."""
+        return self.run.comm
 
     def open(self) -> None:
-        """Open the metrics file; print where the run begins and remarks on its options. Raises: OSError."""
-        self._begin(resume.changed(self.options, self.progress.step)).open()
+        """Open the run's events; print where the run begins and remarks on its options. On rank 0. Raises: OSError."""
+        self.run.open_events(resume.changed(self.options, self.progress.step))
         axes, arrays = self.replica.mesh.sizes, [slot.name for slot in self.replica.whole.layout.slots]
         for remark in remarks.at_start(
             self.options, axes, self.dataset.train_samples, self.per_epoch, self.total, self.dataset.validates, arrays
         ):
-            self.line.print(f"hpcai: {remark}")
-
-    def _begin(self, changed: str = "") -> MetricsFile:
-        backlog = [self._record(*entry) for entry in self.last]
-        self.metrics = MetricsFile(self.metrics_path, after_step=self.progress.step, backlog=backlog)
-        self.line = ProgressLine(self.total, self.per_epoch, self.progress.step, self.dataset.unit)
-        if self.progress.step:
-            self.line.print(f"continuing after step {self.progress.step:,} of {self.total:,}{changed}")
-        about = {"step": self.progress.step, "ranks": self.comm.size, "machine": machine(), "mpi": self.comm.transport.describe()}
-        self.sinks.open(about | {"options": dataclasses.asdict(self.options)})
-        return self.metrics
+            self.say(f"hpcai: {remark}")
 
     def _emit(self, kind: Kind, values: dict[str, Any]) -> None:
-        self.sinks.emit(kind, self.progress.step, values)
+        self.run.events.emit(kind, self.progress.step, values)
 
     def settle(self) -> None:
         """Report the ranks' statistics for the last time, and find the straggler of the whole run. Collective."""
@@ -111,74 +95,37 @@ class Reporter:
         """Report the ranks' statistics. Collective."""
         self._emit("ranks", self.rank_stats.compare(self.replica, self.comm, self.waiting))
 
-    def checkpointed(self, saved: int) -> None:
-        """Report the step of the last complete checkpoint, if that checkpoint is new."""
-        if saved > self.saved:
-            self.saved = saved
-            self._emit("checkpoint", {"saved": saved})
-
-    @property
-    def token(self) -> str:
-        """The token of the run's locks, for ranks that join it."""
-        return "" if self.locks is None else self.locks.token
-
-    def switch_ranks(self, comm: Communicator, replica: Replica, progress: Progress) -> None:
-        """Continue on another set of ranks. A new rank 0 takes over locks, files and messages, and writes the missing metrics.
-        Afterwards the file has all steps so far, so that ranks that join need no earlier steps.
-        """
-        self.comm, self.replica, self.progress, self.waiting = comm, replica, progress, WaitTimer(comm, replica.role.servers)
+    def switch_ranks(self, replica: Replica, progress: Progress) -> None:
+        """Continue on the run's new ranks. A new rank 0 takes its last steps for those of the summary."""
+        self.replica = replica
+        self.progress = progress
+        self.waiting = WaitTimer(self.comm, replica.role.servers)
         self.rank_stats.restart()
-        if self.silent and comm.rank == 0:
-            self.silent = False
-            if self.locks is not None:
-                self.locks.take_over()
-            self.reports += [report for _, _, report in self.last]
-            self._begin()
-        self.flush()  # opens the file, or warns
-
-    def flush(self) -> None:
-        """Flush the metrics before a checkpoint, so that the file has all steps of the checkpoint."""
-        if self.metrics is not None:
-            self.metrics.flush()
-
-    def note_recovery(self, lost: list[int], before: int, seconds: float) -> None:
-        """Record a recovery for the summary, also on ranks that joined in it: any rank may later write the summary."""
-        recovery = {"step": self.progress.step, "lost": lost, "of": before, "ranks": self.comm.size}
-        self.recoveries.append(recovery | {"seconds": seconds, "at": time()})
-        self._emit("recovery", self.recoveries[-1])
-
-    def recovered(self, lost: list[int], before: int, seconds: float, spares: int) -> None:
-        """Report a recovery. before: the number of ranks before it. seconds: until the survivors continued. spares: how many
-        spare ranks are left.
-        """
-        now, step = self.comm.size, self.progress.step
-        self.note_recovery(lost, before, seconds)
-        left = f"; {spares} spare left" if self.options.spare_ranks else ""
-        failed = f"{name_ranks(lost)} of {before} failed" if lost else "some ranks stalled, but none failed"
-        self.say(f"{failed}; {now} {'goes' if now == 1 else 'go'} on after step {step:,}, {1e3 * seconds:.0f} ms later{left}")
+        if self.comm.rank == 0:
+            self.reports += self.last
+            self.last.clear()
 
     def corrupted(self, record: dict[str, Any], consequence: str) -> None:
         """Report silent corruption after which the run goes on."""
         self.corruptions.append(record)
         self._emit("corruption", record)
-        self.say(f"hpcai: warning: {record['message']}; {consequence}")
+        self.run.events.warn(f"{record['message']}; {consequence}")
 
     def say(self, text: str) -> None:
         """Print a permanent line on stderr, on rank 0."""
-        if not self.silent:
-            self.line.print(text)
+        self.run.events.say(text)
 
     def step(self, number: int, lr: float, report: StepReport) -> None:
         """Report step `number`, counted from 1."""
-        if self.silent:
-            self.last.append((number, lr, report))
+        events = self.run.events
+        record = self._record(number, lr, report)
+        events.step(record)
+        if events.line is None:
+            self.last.append(report)
             return
         self.reports.append(report)
-        assert self.metrics is not None
-        record = self._record(number, lr, report)
-        self.metrics.write(record)
-        self._emit("step", record)
-        self.line.show(number, record["loss"], lambda: self._samples_per_s(last=50))
+        shown = {} if record["loss"] is None else {"loss": record["loss"]}
+        events.line.show(number, shown, lambda: self._samples_per_s(last=50))
         if self.progress.initial_loss is not None and len(self.reports) >= RECENT_STEPS:
             losses = [report.loss_sum / report.targets for report in (*self.reports[:1], *self.reports[-RECENT_STEPS:])]
             if (recent := statistics.fmean(losses[1:])) > NOISE * max(self.progress.initial_loss, losses[0]):
@@ -196,8 +143,8 @@ class Reporter:
             self.has_warned = True
             earlier = any(record["test_loss"] < (self.progress.initial_loss or 0) for record in self.progress.history)
             advice = "take fewer --epochs, or --keep-best test_loss" if earlier else f"try --lr {(self.options.lr or 0) / 10:g}"
-            self.line.print(
-                f"hpcai: warning: {name} is {loss:.4f}, above the test loss {self.progress.initial_loss:.4f} before the first "
+            self.run.events.warn(
+                f"{name} is {loss:.4f}, above the test loss {self.progress.initial_loss:.4f} before the first "
                 f"step: training makes the model worse; {advice}"
             )
 
@@ -216,7 +163,7 @@ class Reporter:
 
     def epoch(self, record: dict[str, Any]) -> None:
         """Report an epoch by its record (see Progress)."""
-        if self.silent:
+        if self.comm.rank != 0:
             return
         accuracy, number = record["test_accuracy"], self.progress.epochs
         score = f"test loss {record['test_loss']:.4f}" + ("" if accuracy is None else f"   test accuracy {accuracy:.4f}")
@@ -230,7 +177,7 @@ class Reporter:
             f"epsilon {accounting.rounded_up(record['epsilon']):.3f}" if self.options.private else f"loss {record['loss']:.4f}"
         )
         if number == 1 or number % 20 == 0 or "epochs" not in (self.options.auto_options or ()):  # a small table takes hundreds
-            self.line.print(f"epoch {number:>3}/{self.line.epochs}   {first}   {score}   {seconds:.1f} s")
+            self.say(f"epoch {number:>3}/{-(-self.total // self.per_epoch)}   {first}   {score}   {seconds:.1f} s")
         self.epoch_started = perf_counter()
         self._emit("epoch", record | {"epoch": number})
         if self.progress.initial_loss is not None and record["test_loss"] > self.progress.initial_loss:
@@ -241,21 +188,21 @@ class Reporter:
 
         timelines: of the last step, by rank. extras: the summary's entries about classes, outputs and the best epoch.
         """
-        self._close_metrics()
+        self.run.events.close_metrics()
         path = self.folder / "summary.json"
-        earlier = summaries.read(path) if not self.reports and self.progress.step == self.first else {}
+        earlier = read_summary(path) if not self.reports and self.progress.step == self.first else {}
         if earlier.get("steps", -1) >= self.progress.step:
             more = "a greater --patience, or none," if "stopped_early" in extras else "more --epochs or --steps"
-            self.line.print(f"nothing was left to do; give {more} to continue")
+            self.say(f"nothing was left to do; give {more} to continue")
             say(text)
             return earlier
         if skipped := sum(not isfinite(report.grad_norm) for report in self.reports):  # a step that f16 skipped
-            self.line.print(
+            self.say(
                 f"hpcai: {skipped:,} of {counted(len(self.reports), 'step')} changed no parameter: with --dtype f16 a gradient "
                 "overflowed, so the scale of the loss was halved; train longer, or take --dtype bf16"
             )
         summary = json.loads(strict_json.dumps(self._summary(timelines) | extras))
-        summaries.write(path, summary)
+        write_summary(path, summary)
         self._emit("end", summary)
         written = [path, self.metrics_path, self.folder / "checkpoints"]
         if self.options.plot:
@@ -266,7 +213,7 @@ class Reporter:
         if self.options.trace_file:
             written += trace.write_outputs(Path(self.options.trace_file), timelines, self.replica, self.options)
             if not any(timelines.values()):
-                self.line.print("no step was made, so there is no trace")
+                self.say("no step was made, so there is no trace")
         print(summaries.table(summary, written, self.dataset.target_name), flush=True)
         if by_class := metrics.format_class_table(summary, self.dataset.classes):
             print(f"\n{by_class}", flush=True)
@@ -275,21 +222,9 @@ class Reporter:
 
     @contextlib.contextmanager
     def closing(self) -> Iterator[None]:
-        """Close the reporter when the body ends. If the body raises an error, the sinks receive it first."""
-        with contextlib.closing(self), self.sinks.reporting_failure(lambda: self.progress.step):
+        """Close the run's events and the energy meter when the body ends. The sinks first receive an error of the body."""
+        with contextlib.closing(self.rank_stats.meter), self.run.events.closing(lambda: self.progress.step):
             yield
-
-    def close(self) -> None:
-        """Flush and close the metrics file, and close all sinks, also if the run fails."""
-        self._close_metrics()
-        if self.metrics is not None:
-            self.line.close()
-        self.rank_stats.meter.close()
-        self.sinks.close()
-
-    def _close_metrics(self) -> None:
-        if self.metrics is not None:
-            self.metrics.close()
 
     def _summary(self, timelines: trace.Timelines) -> dict[str, Any]:
         last = self.progress.history[-1]
@@ -335,8 +270,8 @@ class Reporter:
             summary["bubble"], summary["bubble_in_theory"] = trace.bubbles(self.options, self.replica, timelines)
         if self.options.guard:
             summary["guard"] = {"checked_steps": self.checked_steps, "corruptions": self.corruptions}
-        if self.recoveries:
-            summary["recoveries"] = self.recoveries
+        if self.run.recoveries:
+            summary["recoveries"] = self.run.recoveries
         if find_state(self.replica.state, CompressionState) is not None:
             summary["compression"] = summaries.compression(self.replica)
         return summary | {key: last[key] for key in ("weight_norm", "test_mae", "test_rmse", "test_r2") if key in last}

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 from pathlib import Path
 from typing import Any
 
 from hpcai.comm.levels import has_two_levels
-from hpcai.core import strict_json
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
 from hpcai.inference.metrics import MAX_SHOWN, format_amount, format_regression
@@ -23,26 +21,10 @@ from hpcai.train.reporting import stragglers
 SHOWN_BUCKETS = 8
 
 
-def write(path: Path, summary: dict[str, Any]) -> None:
-    """Write summary.json atomically, by renaming a temporary file."""
-    temporary = path.with_name(f".{path.name}.writing")
-    temporary.write_text(strict_json.dumps(summary, indent=1) + "\n", encoding="utf-8")
-    temporary.replace(path)
-
-
 def options_by_name(options: Options) -> dict[str, Any]:
     """Return the options by name, and also by their earlier names, which programs may still read."""
     by_name = dataclasses.asdict(options)
     return by_name | {earlier: by_name[name] for earlier, name in RENAMED.items()}
-
-
-def read(path: Path) -> dict[str, Any]:
-    """Read an earlier summary.json; empty if it does not exist or cannot be read."""
-    try:
-        summary = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return {}
-    return summary if isinstance(summary, dict) else {}
 
 
 def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str:

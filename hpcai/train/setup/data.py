@@ -17,6 +17,7 @@ from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.pretrained import hub
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.data import arrays, augment, chat, conversations, older, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents, as_checkpoint_read, changed, contents, with_checkpoint_scale
@@ -385,7 +386,7 @@ def prepare(options: Options, ranks: int, opened: Dataset | None = None) -> Data
     for note in filter(None, (*dataset.notes, small_table.note(options, dataset))):
         print(note if note.startswith(" ") else f"hpcai: {note}", file=sys.stderr)
     for warning in dataset.warnings:
-        print(f"hpcai: warning: {warning}", file=sys.stderr)
+        log.warn(warning)
     return dataset
 
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import operator
-import sys
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterator, Mapping
 
@@ -21,6 +20,7 @@ import numpy as np
 from hpcai.checkpoint import bundle
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.nn.untrained import LOSS, NO_STATE, SERIALIZED, StateAccess, copied, fits, own_settings
@@ -221,4 +221,4 @@ def _digests(arrays: Mapping[str, Array]) -> dict[str, str]:
 
 
 def _warn(text: str) -> None:
-    print(f"hpcai: warning: {text}", file=sys.stderr, flush=True)
+    log.warn(text)

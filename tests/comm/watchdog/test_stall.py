@@ -275,11 +275,11 @@ def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
     program = tmp_path / "program.py"
     program.write_text(
         "import os, sys, time\nimport hpcai\nfrom hpcai.train import __main__, loop\n"
-        "inner = loop.train_step\n"
+        "inner = step_functions.train_step\n"
         "def late(*arguments):\n"
         "    if hpcai.init().rank == 1: time.sleep(1000)\n"
         "    return inner(*arguments)\n"
-        "loop.train_step = late\nsys.exit(__main__.main())\n"
+        "step_functions.train_step = late\nsys.exit(__main__.main())\n"
     )
     process = start(2, "--stall-timeout", "4", "--steps", "5", "--run-dir", tmp_path / "run", program=(str(program),))
     _, err = process.communicate(timeout=LIMIT_S)

@@ -10,9 +10,9 @@ from hpcai.strategies.decentralised.local_sgd import fragment_layout
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.strategy import get_state
 from hpcai.train.replica import new_replica
-from hpcai.train.run import batch_of
 from hpcai.train.setup.data import load
 from hpcai.train.step import train_step
+from hpcai.train.training import batch_of
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

@@ -46,7 +46,7 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, strategy, mo
     """17 steps end within a round, and with a delay while fragments are in flight. The time of sync points changes nothing."""
     flags = ["--hidden", "16", "--checkpoint-steps", "10", "--strategy", *strategy.split()]
     whole = train(3, options(tmp_path, *flags, "--steps", "30", run="whole"))
-    monkeypatch.setattr("hpcai.train.run.SYNC_INTERVAL_S", 0.0)
+    monkeypatch.setattr("hpcai.train.training.SYNC_INTERVAL_S", 0.0)
     train(3, options(tmp_path, *flags, "--steps", "17", run="cut"))
     assert any(not np.array_equal(params, own(tmp_path / "cut", "params")[0]) for params in own(tmp_path / "cut", "params"))
     went_on = train(3, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))

@@ -108,7 +108,7 @@ def test_residuals_outlive_a_change_of_servers(tmp_path):
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
-        resume.restored(chosen, replica, comm)
+        resume.restored(chosen, replica)
         seen.append(replica.state.pushes.residual)
 
     threads.run(4, program)

@@ -12,10 +12,13 @@ import pytest
 from hpcai.checkpoint import format, local, naming, storage
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.remote import RemoteStore
-from hpcai.comm import threads
+from hpcai.checkpoint.worker import WriterThread, WriteTask
+from hpcai.comm import patience, threads
 from hpcai.errors import CheckpointError, Leave
-from hpcai.train import loop, signals
-from hpcai.train.checkpoints import resume, saving
+from hpcai.run import saving, signals
+from hpcai.run.run import Run
+from hpcai.train import loop
+from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.replica import new_replica
@@ -71,8 +74,8 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_voted(tmp_path,
     def program(comm):
         chosen = options(tmp_path, "--hidden", "16")
         replica = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(replica, comm, storage.open_store(tmp_path / "there"), 2)
-        resume.save(chosen, replica, Progress(5), saver)
+        saver = saving.Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
+        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
         counted = signals.no_votes()
         for _ in range(2):  # so many have spoken before this step
             saver.process_votes(counted)
@@ -162,16 +165,16 @@ def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path,
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(replica, comm, storage.open_store(url), 2)
-        resume.save(chosen, replica, Progress(5), saver)
+        saver = saving.Saver(comm, storage.open_store(url), 2, replica.votes)
+        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
         saver.close()
         before = comm.on_root(lambda: len(written))
         saver = saver.for_new_group(replica, comm)
-        resume.save(chosen, replica, Progress(5), saver)
+        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
         saver.close()
         assert comm.on_root(lambda: len(written)) == before
         assert comm.rank or saver.retention.last.endswith(naming.name_of(5))
-        resume.save(chosen, replica, Progress(6), saver)
+        saver.save(ReplicaState(chosen, replica, Progress(6)), 6)
         saver.close()
 
     threads.run(2, program)
@@ -192,8 +195,8 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(replica, comm, storage.open_store(tmp_path / "there"), 2)
-        resume.save(chosen, replica, Progress(5), saver)
+        saver = saving.Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
+        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
         counted = signals.no_votes()
         while saver.under_way and not counted[signals.FAILED]:
             counted = comm.allreduce(replica.votes.copy())
@@ -224,15 +227,15 @@ def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
-        saver = saving.Saver(replica, comm, Slow(tmp_path / "there"), 2)
-        resume.save(chosen, replica, Progress(5), saver)
+        saver = saving.Saver(comm, Slow(tmp_path / "there"), 2, replica.votes)
+        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
         was, other = weakref.ref(saver), new_replica(chosen, load(chosen, comm), comm)
         gone = weakref.ref(replica)
         saver, replica = saver.for_new_group(other, comm), other
         gc.collect()
         assert (was(), gone()) == (None, None)
         Slow.go.set()
-        resume.save(chosen, replica, Progress(6), saver)
+        saver.save(ReplicaState(chosen, replica, Progress(6)), 6)
         saver.close()
 
     def alive():
@@ -261,9 +264,9 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
         replica = new_replica(chosen, load(chosen, comm), comm)
         comm.barrier()
         comm.set_timeout(1.0)
-        saver = saving.Saver(replica, comm, storage.open_store(tmp_path / "there"), 2)
+        saver = saving.Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
         for step in (5, 6):
-            resume.save(chosen, replica, Progress(step), saver)
+            saver.save(ReplicaState(chosen, replica, Progress(step)), step)
         saver.close()
 
     monkeypatch.setattr(LocalStore, slow, slowly)
@@ -274,14 +277,14 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
 @pytest.mark.parametrize("vote, code", [(signals.LEAVE, signals.REQUEUE), (signals.INTERRUPT, signals.INTERRUPTED)])
 def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_path, vote, code, monkeypatch, capsys):
     failing(monkeypatch, 28, {4})
-    real, chosen = saving.Saver.process_votes, options(tmp_path, *SMALL, "--steps", "9")
+    real, chosen = Run.process_votes, options(tmp_path, *SMALL, "--steps", "9")
 
-    def late(self, counted):
-        real(self, counted)
-        if (self.replica.decided or [0])[0] == 2:
-            self.replica.votes[vote] = 1
+    def late(run):
+        real(run)
+        if run.step == 3:
+            run.votes[vote] = 1
 
-    monkeypatch.setattr(saving.Saver, "process_votes", late)
+    monkeypatch.setattr(Run, "process_votes", late)
 
     def program(comm):
         with pytest.raises(Leave, match="left after step 4 without a checkpoint of it") as left:
@@ -311,19 +314,19 @@ def test_a_signal_during_the_start_ends_the_run_after_a_step(tmp_path, monkeypat
     assert fit(options(tmp_path, *SMALL, "--steps", "9", "--resume", "auto"), threads.alone())["steps"] == 9
 
 
-def test_slow_work_on_root_gets_its_own_warning(monkeypatch, capsys):
-    monkeypatch.setattr(saving, "WARN_AFTER_S", 0.0)
+def test_a_slow_disk_gets_one_warning(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(patience, "WARN_AFTER_S", 0.0)
     lines = []
 
     def slow():
         wait_for(lambda: lines.append(capsys.readouterr().err) or lines[-1])
         time.sleep(0.05)  # it is not said again
 
-    threads.run(2, lambda comm: saving.on_root_in_thread(comm, slow, "the folders are still not locked"))
-    assert "".join([*lines, capsys.readouterr().err]).count("the folders are still not locked") == 1
-    lines.clear()
-    threads.run(2, lambda comm: saving.on_root_in_thread(comm, slow))
-    assert "checkpoints are still not on disk" in "".join(lines)
+    def program(comm):
+        saving._all_done(comm, [WriterThread().begin(WriteTask(slow))] if comm.rank else [])
+
+    threads.run(2, program)
+    assert "".join([*lines, capsys.readouterr().err]).count("checkpoints are still not on disk") == 1
 
 
 def test_a_run_whose_last_checkpoint_fails_ends_with_the_error_though_earlier_ones_are_complete(tmp_path, monkeypatch):

@@ -6,7 +6,7 @@ import pytest
 
 import hpcai
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
-from hpcai.train import loop
+from hpcai.train import loop, step_functions
 from hpcai.train.checkpoints import undo
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -45,10 +45,10 @@ STAGES = {
     "tokenizer": ("outputs.write_tokenizer", UsageError("refused")),
     "schedule": ("parts.build_schedule", UsageError("refused")),
     "reports": ("Reporter.open", UsageError("refused")),
-    "later checkpoints": ("resume.leave_branch", CheckpointError("refused")),
+    "later checkpoints": ("Run.leave_branch", CheckpointError("refused")),
     "first evaluation": ("before_first_step", DataError("refused")),
-    "first batch": ("batch_of", DataError("refused")),
-    "memory": ("train_step", MemoryError()),
+    "first batch": ("step_functions.batch_of", DataError("refused")),
+    "memory": ("step_functions.train_step", MemoryError()),
 }
 """What a run does between moving an earlier run aside and the end of its first step, and how each part can refuse."""
 
@@ -81,7 +81,7 @@ def test_any_folder_is_restored(tmp_path, monkeypatch, layout):
     if layout != "new folder":
         fit(folder, **({} if layout == "first tensorboard" else options))
     before = contents(tmp_path)
-    monkeypatch.setattr(loop, "train_step", raising(MemoryError()))
+    monkeypatch.setattr(step_functions, "train_step", raising(MemoryError()))
     monkeypatch.setattr(loop.budget, "private_step", raising(MemoryError()))
     with pytest.raises(UsageError, match="memory"):
         fit(folder, 1, **options)
@@ -119,7 +119,7 @@ def test_a_run_that_fails_keeps_its_files(earlier, tmp_path, monkeypatch, name, 
 
 
 def test_the_refusal_is_shown_even_if_the_folder_cannot_be_restored(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(loop, "batch_of", raising(DataError("broken sample")))
+    monkeypatch.setattr(step_functions, "batch_of", raising(DataError("broken sample")))
     monkeypatch.setattr(undo, "_moves_back", raising(OSError("no space")))
     with pytest.raises(DataError, match="broken sample"):
         fit(tmp_path, 1)
@@ -137,7 +137,7 @@ def test_a_refused_run_leaves_a_metrics_file_of_another_name_as_it_was(tmp_path,
     metrics = tmp_path / "losses.jsonl"
     fit(tmp_path / "run", metrics_file=str(metrics))
     before = metrics.read_bytes()
-    monkeypatch.setattr(loop, "batch_of", raising(DataError("refused")))
+    monkeypatch.setattr(step_functions, "batch_of", raising(DataError("refused")))
     with pytest.raises(DataError):
         fit(tmp_path / "run", metrics_file=str(metrics))
     assert metrics.read_bytes() == before != b""

@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
-from hpcai.train import loop
+from hpcai.train import step_functions
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.reporting import stragglers, summary
@@ -25,7 +25,7 @@ class Counted(threading.local):
 @pytest.fixture
 def late(monkeypatch):
     """By a made-up clock each step takes STEP_S, of which the other ranks wait LATE_S for rank 1."""
-    inner, counted = loop.train_step, Counted()
+    inner, counted = step_functions.train_step, Counted()
     waited_s = property(lambda comm: counted.steps * LATE_S * (comm.rank != 1 and not comm.path))
     monkeypatch.setattr(Communicator, "waited_s", waited_s)
     monkeypatch.setattr(stragglers, "perf_counter", lambda: counted.steps * STEP_S)
@@ -34,7 +34,7 @@ def late(monkeypatch):
         counted.steps += 1
         return inner(replica, *arguments)
 
-    monkeypatch.setattr(loop, "train_step", train_step)
+    monkeypatch.setattr(step_functions, "train_step", train_step)
 
 
 @pytest.mark.parametrize("flags", ["", "--mesh dp=3", "--zero 1"])

@@ -13,8 +13,9 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.parallel import stages
 from hpcai.reduce import by_node
 from hpcai.reduce.counting import bytes_between_nodes
+from hpcai.run.saving import Saver
 from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.saving import Saver
+from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
@@ -52,9 +53,9 @@ def saved_again(hosts, chosen, step, folder):
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
-        resume.restored(chosen, replica, comm)
-        saver = Saver(replica, comm, storage.open_store(folder), 1)
-        resume.save(chosen, replica, Progress(step), saver)
+        resume.restored(chosen, replica)
+        saver = Saver(comm, storage.open_store(folder), 1, replica.votes)
+        saver.save(ReplicaState(chosen, replica, Progress(step)), step)
         saver.close()
 
     on_nodes(hosts, program)

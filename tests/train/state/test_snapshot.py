@@ -9,8 +9,8 @@ import pytest
 
 from hpcai.checkpoint import format, local, naming, storage
 from hpcai.comm import threads
-from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.saving import Saver
+from hpcai.run.saving import Saver
+from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.replica import new_replica
 from hpcai.train.setup.data import load
@@ -42,15 +42,15 @@ def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp
 
     def program(comm):
         replica, begin = new_replica(chosen, load(chosen, comm), comm), threading.Event()
-        saver = Saver(replica, comm, storage.open_store(tmp_path / "there"), 2)
+        saver = Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
         x, y = xp.ones((8, 64), np.float32), xp.zeros(8, np.int64)
         train_step(replica, x, y, 16, 0, 0.1)
-        resume.save(chosen, replica, Progress(1), saver)
+        saver.save(ReplicaState(chosen, replica, Progress(1)), 1)
         assert saver.finish() == ""
 
         xp.cuda.machine.queue_of(replica.snapshot._stream.ptr).give(begin.is_set)
         with device.copies() as recorded:
-            resume.save(chosen, replica, Progress(2), saver)
+            saver.save(ReplicaState(chosen, replica, Progress(2)), 2)
         copied = [(transfer.way, transfer.nbytes) for transfer in recorded if transfer.thread == threading.get_ident()]
         assert sorted(copied) == sorted(("to host", run.values.nbytes) for run in arrays.runs(replica))
         threading.Timer(0.3, begin.set).start()

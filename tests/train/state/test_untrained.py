@@ -14,7 +14,7 @@ from hpcai.nn.untrained import SERIALIZED, StateAccess
 from hpcai.optim import Optimizer
 from hpcai.parallel.mesh import Sizes
 from hpcai.reduce.verify import Fault
-from hpcai.train import guard, loop
+from hpcai.train import guard, loop, step_functions
 from hpcai.train.options import parser, remarks
 from hpcai.train.state.untrained import UntrainedState
 
@@ -90,14 +90,14 @@ def test_a_random_optimizer_is_no_corruption():
 
 def spoil_rank_1(monkeypatch, change):
     """Change rank 1's samples and targets, also where the guard replays them."""
-    batch_of = loop.batch_of
+    batch_of = step_functions.batch_of
 
     def spoiled(dataset, options, replica, step, rows, part=None):
         x, target, samples = batch_of(dataset, options, replica, step, rows, part)
         is_wrong = (replica.mesh.dp.rank if part is None else part) == 1
         return (*change(x, target), samples) if is_wrong else (x, target, samples)
 
-    monkeypatch.setattr(loop, "batch_of", spoiled)
+    monkeypatch.setattr(step_functions, "batch_of", spoiled)
     monkeypatch.setattr(guard, "batch_of", spoiled)
 
 

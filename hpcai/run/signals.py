@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import signal
 import sys
+import threading
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -27,15 +28,26 @@ REQUEUE, INTERRUPTED = 85, 130
 _early = set[int]()
 """The signals that arrived while a run was starting."""
 
+_recorders = list[Sequence[str]]()
+"""The names of each open `recording`. A command opens one before its run does."""
+
 
 @contextlib.contextmanager
 def recording(names: Sequence[str]) -> Iterator[None]:
     """Record the named signals for `voting`. This context encloses the whole run, since a start may take minutes. Without it TERM
     would end the process, and MPICH, which has a handler of its own, would swallow USR1.
     """
-    _early.clear()
-    with handling(dict.fromkeys(_numbers(names), lambda number, frame: _early.add(number))):
+    if threading.current_thread() is not threading.main_thread():
         yield
+        return
+    if not _recorders:
+        _early.clear()
+    _recorders.append(names)
+    try:
+        with handling(dict.fromkeys(_numbers(names), lambda number, frame: _early.add(number))):
+            yield
+    finally:
+        _recorders.pop()
 
 
 @contextlib.contextmanager
@@ -55,7 +67,7 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
             print("hpcai: leaving after this step; Ctrl-C again leaves at once", file=sys.stderr, flush=True)
 
     with handling(dict.fromkeys(_numbers(names), leave) | {signal.SIGINT: interrupt}):
-        if _early:
+        if _recorders and _early:
             leave(0, None)
         yield
 
@@ -64,28 +76,27 @@ def _numbers(names: Sequence[str]) -> list[int]:
     return [signal.Signals[f"SIG{name}"] for name in names]
 
 
-def check(votes: Array, step: int, written: bool = True) -> Leave | None:
+def check(votes: Sequence[float] | Array, step: int, written: bool = True) -> Leave | None:
     """Return how the run ends after `step`, by the sums of all ranks' votes; None if it continues. written: whether the
     checkpoint of this step was written.
     """
+    if not (votes[LEAVE] or votes[INTERRUPT]):
+        return None
     how = "with a checkpoint" if written else "without a checkpoint of it, which could not be written"
     if votes[INTERRUPT]:
         return Leave(
             f"interrupted: left after step {step:,} {how}; --resume auto continues from the last checkpoint", INTERRUPTED
         )
-    if votes[LEAVE]:
-        return Leave(
-            f"asked to leave: left after step {step:,} {how}; exit code {REQUEUE} asks for a restart with --resume auto",
-            REQUEUE,
-        )
-    return None
+    return Leave(
+        f"asked to leave: left after step {step:,} {how}; exit code {REQUEUE} asks for a restart with --resume auto", REQUEUE
+    )
 
 
 COUNT = 6
 LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE = range(COUNT)
 """Positions in the array of votes. LEAVE, INTERRUPT: a signal, or Ctrl-C, asked this rank to leave. WRITTEN: this rank's shard of
 the checkpoint is on disk. FAILED: it could not be written. COMMITTED: rank 0 has committed the checkpoint. COMPARE: rank
-0 asks all ranks for their metrics (see reporting/rank_stats.py).
+0 asks all ranks for their metrics (see train/reporting/rank_stats.py).
 """
 
 CHECKPOINT_VOTES = [WRITTEN, FAILED, COMMITTED]

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from time import perf_counter
 
 from hpcai.comm.launch.launcher import launch
+from hpcai.core.output import unfailing
 from hpcai.core.text import duration
 
 REDRAW_S, LINE_S = 0.1, 10.0
@@ -16,26 +18,38 @@ REDRAW_S, LINE_S = 0.1, 10.0
 
 SHORTEST_BAR, LONGEST_BAR, GAP, USUAL_COLUMNS = 8, 40, "  ", 80
 
+MAX_VALUES = 4
+"""How many of a run's logged values the line shows: those that were logged first."""
+
 
 class ProgressLine:
-    """The progress of a run on stderr. On a terminal one line is redrawn; elsewhere a plain line is added every ten seconds."""
+    """The progress of a run on stderr. On a terminal one line is redrawn; elsewhere a plain line is added every ten seconds.
 
-    def __init__(self, steps: int, steps_per_epoch: int, done: int, unit: str):
+    steps: of the whole run; None if that is unknown. steps_per_epoch: 0 without epochs. done: the steps before this start.
+    """
+
+    def __init__(self, steps: int | None, steps_per_epoch: int, done: int, unit: str):
         self.unit = unit
-        self.steps, self.epochs, self.steps_per_epoch = steps, -(-steps // steps_per_epoch), steps_per_epoch
+        self.steps = steps
+        self.steps_per_epoch = steps_per_epoch
+        self.epochs = -(-steps // steps_per_epoch) if steps and steps_per_epoch else 0
         self.terminal = terminal()
         self.drawn, self.is_visible = perf_counter(), False
         self._first: tuple[int, float] | None = None
 
-    def show(self, step: int, loss: float | None, samples_per_s: Callable[[], float]) -> None:
-        """Show the progress after step number `step` (from 1), if the next update is due."""
+    def show(self, step: int, values: Mapping[str, float], rate: Callable[[], float]) -> None:
+        """Show the progress after step number `step` (from 1), if the next update is due. rate: returns the units per second."""
         now = perf_counter()
         if self._first is None:  # the first step compiles or loads kernels, so its time does not predict the others
             self._first = step, now
-        if now - self.drawn >= (LINE_S if self.terminal is None else REDRAW_S):
-            parts = self._parts(step, loss, samples_per_s(), now)
-            self._write(GAP.join(parts) if self.terminal is None else fit_line(parts, step / self.steps, columns(self.terminal)))
-            self.drawn = now
+        if now - self.drawn < (LINE_S if self.terminal is None else REDRAW_S):
+            return
+        parts = self._parts(step, values, rate(), now)
+        if self.terminal is None:
+            self._write(GAP.join(parts))
+        else:
+            self._write(fit_line(parts, step / self.steps if self.steps else None, columns(self.terminal)))
+        self.drawn = now
 
     def print(self, text: str) -> None:
         """Print a permanent line, which is not redrawn."""
@@ -47,29 +61,33 @@ class ProgressLine:
             self._write("")
             self.is_visible = False
 
-    def _parts(self, step: int, loss: float | None, samples_per_s: float, now: float) -> list[str]:
+    def _parts(self, step: int, values: Mapping[str, float], rate: float, now: float) -> list[str]:
         assert self._first is not None
         first, began = self._first
-        left = "--:--" if step == first else duration((now - began) / (step - first) * (self.steps - step))
-        epoch = min(self.epochs, (step - 1) // self.steps_per_epoch + 1)
-        return [
-            f"epoch {_padded_count(epoch, self.epochs)}",
-            f"step {_padded_count(step, self.steps)}",
-            *([] if loss is None else [f"loss {loss:.4f}"]),
-            f"{left} left",
-            f"{samples_per_s:,.0f} {self.unit}/s",
-        ]
+        parts = []
+        if self.epochs:
+            epoch = min(self.epochs, (step - 1) // self.steps_per_epoch + 1)
+            parts.append(f"epoch {_padded_count(epoch, self.epochs)}")
+        parts.append(f"step {_padded_count(step, self.steps)}" if self.steps else f"step {step:,}")
+        parts += [f"{name} {_number(value)}" for name, value in itertools.islice(values.items(), MAX_VALUES)]
+        if self.steps:
+            left = "--:--" if step == first else duration((now - began) / (step - first) * (self.steps - step))
+            parts.append(f"{left} left")
+        parts.append(f"{rate:,.0f} {self.unit}/s" if rate >= 10 else f"{rate:.2g} {self.unit}/s")
+        return parts
 
     def _write(self, text: str, lasting: bool = False) -> None:
         if self.terminal is None:
-            sys.stderr.write(text + "\n")
+            text += "\n"
         else:  # write over the former text and erase the rest of it; erasing first would flicker
-            sys.stderr.write(f"\r{text}\x1b[K" + ("\n" if lasting else ""))
+            text = f"\r{text}\x1b[K" + ("\n" if lasting else "")
             self.is_visible = not lasting
-        sys.stderr.flush()
+        with unfailing("stderr"):
+            sys.stderr.write(text)
+            sys.stderr.flush()
 
 
-def fit_line(parts: Sequence[str], done: float, width: int) -> str:
+def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
     """Return one line of less than `width` columns: as many of the first parts as fit, and before them a bar of the fraction
     `done`, if it fits.
 
@@ -83,7 +101,7 @@ def fit_line(parts: Sequence[str], done: float, width: int) -> str:
         shown.pop()
     text = GAP.join(shown)[: max(0, available)]
     bar = min(LONGEST_BAR, available - len(text) - len(GAP) - 2)
-    if bar < SHORTEST_BAR:
+    if done is None or bar < SHORTEST_BAR:
         return text
     filled = int(bar * done)
     return f"[{'#' * filled}{'.' * (bar - filled)}]{GAP}{text}"
@@ -134,6 +152,10 @@ def _launcher_pid() -> int:
         launcher = pid if name.startswith(("mpirun", "mpiexec", "prterun", "orterun", "srun")) else launcher
         pid = int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[1])
     return launcher
+
+
+def _number(value: float) -> str:
+    return f"{value:.4f}" if value == 0 or 1e-3 <= abs(value) < 1e6 else f"{value:.3e}"
 
 
 def _padded_count(count: int, total: int) -> str:

@@ -24,7 +24,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcai.core import strict_json
+from hpcai.core import log, strict_json
 from hpcai.core.text import one_line
 from hpcai.errors import FolderTaken, UsageError
 
@@ -210,7 +210,7 @@ def describe_holder(text: bytes) -> str:
 
 
 def _warn(text: str) -> None:
-    print(f"hpcai: warning: {text}", file=sys.stderr, flush=True)
+    log.warn(text)
 
 
 def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:

@@ -1,4 +1,4 @@
-"""The state of one rank's training run."""
+"""One rank's training: the state that its steps change, and the batches that they take."""
 
 from __future__ import annotations
 
@@ -20,10 +20,13 @@ from hpcai.data.text import Tokens
 from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.nn.losses import beside_weights
 from hpcai.optim.schedules import Schedule
+from hpcai.run import signals
+from hpcai.run.run import Run
+from hpcai.run.saving import Saver
 from hpcai.strategies.strategy import Batch, StepReport
-from hpcai.train import signals, step
+from hpcai.train import step
 from hpcai.train.builders import device
-from hpcai.train.checkpoints.saving import Saver
+from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Evaluation, Progress
 from hpcai.train.options.options import Options
 from hpcai.train.prefetch import DeviceBatches
@@ -44,21 +47,18 @@ class RankState(NamedTuple):
 
 
 @dataclass
-class TrainingRun:
-    """One rank's training run: the state that a step changes, and all that a recovery from failed ranks needs."""
+class Training:
+    """One rank's training in a run: the state that a step changes, and all that a recovery from failed ranks needs."""
 
+    run: Run
     options: Options
     dataset: Dataset
     membership: Membership
-    comm: Communicator
     replica: Replica
     progress: Progress
     reporter: Reporter
     schedule: Schedule
     total: int
-    saver: Saver
-    saved_step: int
-    """The step of the last checkpoint."""
     summed_votes: Array = field(default_factory=signals.no_votes)
     """The sums of all ranks' votes in the last step."""
     lost: list[int] = field(default_factory=list)
@@ -90,6 +90,7 @@ class TrainingRun:
     """The batches of the queued steps."""
 
     def __post_init__(self) -> None:
+        self._give_state_to_run()
         xp = namespace(self.replica.params)
         self.placed = self.dataset if self.options.augment else device.to_device(self.dataset, xp)  # the host augments
         self.resized()
@@ -98,6 +99,17 @@ class TrainingRun:
             self.batches = DeviceBatches(
                 xp, partial(take_batch, self.placed, self.options, self.replica), self.sample_buffer, self.placed.is_packed
             )
+
+    @property
+    def comm(self) -> Communicator:
+        """The ranks that train."""
+        return self.run.comm
+
+    @property
+    def saver(self) -> Saver:
+        """Writes the run's checkpoints."""
+        assert self.run.saver is not None
+        return self.run.saver
 
     @property
     def folder(self) -> Path:
@@ -119,7 +131,16 @@ class TrainingRun:
         every = self.options.checkpoint_steps
         return step % self.per_epoch == 0 or step == self.total or (every > 0 and step % every == 0)
 
-    def checkpoints_left(self) -> int:
+    def checkpoints_to_fit(self) -> int:
+        """Return for how many more checkpoints the store must have room; 0 if their size is unknown. Collective."""
+        if self.options.prune:  # it shrinks checkpoints by an unknown amount
+            return 0
+        # An old checkpoint goes when the new one is complete.
+        at_once = self.options.keep_checkpoints + 1 + (self.options.keep_best is not None)
+        missing = at_once - self.comm.on_root(lambda: len(self.saver.store.names()))
+        return min(self._checkpoints_left(), max(1, missing))
+
+    def _checkpoints_left(self) -> int:
         """Return how many checkpoints the run writes at least, unless it ends early."""
         every = self.options.checkpoint_steps
         if not every:
@@ -129,7 +150,15 @@ class TrainingRun:
 
     def switch_to(self, state: RankState) -> None:
         """Continue with this state, among its ranks."""
-        self.comm, self.replica, self.progress = state
+        self.replica = state.replica
+        self.progress = state.progress
+        self._give_state_to_run()
+        self.run.switch_to(state.comm, state.progress.step)
+        self.reporter.switch_ranks(state.replica, state.progress)
+
+    def _give_state_to_run(self) -> None:
+        self.replica.votes = self.run.votes
+        self.run.state = ReplicaState(self.options, self.replica, self.progress)
 
     def resized(self) -> None:
         """Drop the last evaluation, and allocate the buffer for this rank's samples, after the ranks have changed."""
@@ -147,6 +176,7 @@ class TrainingRun:
         """Count and report a step."""
         self.progress.add(report.loss_sum, report.targets)
         self.summed_votes = report.votes
+        self.run.advance(self.progress.step, report.votes)
         if (balance := self.replica.balance) is not None:
             update_s = self.replica.update_s
             if (samples_s := report.step_s - report.comm_s - update_s) > 0:  # unknown if a rank failed in the step
@@ -162,28 +192,28 @@ class RunTrainer:
     replica: the run's replica, or during a recovery its successor.
     """
 
-    def __init__(self, run: TrainingRun, replica: Replica):
-        self._run, self._replica = run, replica
-        self.mesh, self.votes, self.dataset = replica.mesh, replica.votes, run.placed
-        self.batch_size, self.seed = run.options.batch, run.options.seed
-        self.step, self.total_steps = run.progress.step, run.total
+    def __init__(self, training: Training, replica: Replica):
+        self._training, self._replica = training, replica
+        self.mesh, self.votes, self.dataset = replica.mesh, replica.votes, training.placed
+        self.batch_size, self.seed = training.options.batch, training.options.seed
+        self.step, self.total_steps = training.progress.step, training.total
 
     def next_steps(self) -> range:
         """Return the steps until an evaluation, a checkpoint or the end is due, or until about SYNC_INTERVAL_S have passed."""
-        latest = self.step + self._run.steps_until_sync
-        return range(self.step, next((end for end in range(self.step + 1, latest) if self._run.is_due(end)), latest))
+        latest = self.step + self._training.steps_until_sync
+        return range(self.step, next((end for end in range(self.step + 1, latest) if self._training.is_due(end)), latest))
 
     def batch(self, step: int) -> Batch:
         """Return this rank's part of a step's global batch."""
-        return Batch(step, *batch_of(self.dataset, self._run.options, self._replica, step, self._run.sample_buffer))
+        return Batch(step, *batch_of(self.dataset, self._training.options, self._replica, step, self._training.sample_buffer))
 
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples again."""
-        self._run.allocate()
+        self._training.allocate()
 
     def learning_rate(self, step: int) -> float:
         """Return the learning rate of a step."""
-        return self._run.schedule(step)
+        return self._training.schedule(step)
 
     def compute_and_update(self, batch: Batch) -> StepReport:
         """Make a step up to the update."""
@@ -196,13 +226,13 @@ class RunTrainer:
 
     def timed(self) -> AbstractContextManager[None]:
         """Return the context that measures waiting."""
-        return self._run.reporter.waiting.timing_step()
+        return self._training.reporter.waiting.timing_step()
 
     def complete(self, reports: Sequence[StepReport], step_s: float) -> None:
         """Count and report these steps, and set the distance to the next sync point."""
-        self._run.steps_until_sync = max(1, min(int(SYNC_INTERVAL_S / max(step_s, 1e-6)), KEPT_STEPS // 2))
+        self._training.steps_until_sync = max(1, min(int(SYNC_INTERVAL_S / max(step_s, 1e-6)), KEPT_STEPS // 2))
         for report in reports:
-            self._run.completed(report)
+            self._training.completed(report)
 
 
 def batch_of(

@@ -12,8 +12,10 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import FolderTaken, UsageError
-from hpcai.train.checkpoints import lock, resume
-from hpcai.train.checkpoints.lock import Locks
+from hpcai.run import lock
+from hpcai.run.lock import Locks
+from hpcai.run.saving import Saver
+from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from tests.command import children, end, start, trains, wait_for
@@ -25,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 HOLDER = """
 import sys, time
 from pathlib import Path
-from hpcai.train.checkpoints.lock import Locks
+from hpcai.run.lock import Locks
 locks = Locks([Path(sys.argv[1])])
 locks.take(0.0)
 print("held", flush=True)
@@ -126,7 +128,7 @@ def test_a_second_run_in_one_process_is_refused_and_releases_nothing(tmp_path, h
     first.take(0.0)
     with pytest.raises(FolderTaken, match="in this process"):
         Locks([tmp_path]).take(0.0)
-    check = "import sys, pathlib; from hpcai.train.checkpoints.lock import Locks; Locks([pathlib.Path(sys.argv[1])]).take(0.0)"
+    check = "import sys, pathlib; from hpcai.run.lock import Locks; Locks([pathlib.Path(sys.argv[1])]).take(0.0)"
     done = subprocess.run([sys.executable, "-c", check, str(tmp_path)], capture_output=True, text=True, timeout=150)
     assert f"process {os.getpid()}" in done.stderr
     first.close()
@@ -287,7 +289,7 @@ def contents(folder):
 def test_the_lock_is_held_while_steps_are_made_and_given_back(tmp_path, monkeypatch):
     seen = []
 
-    real = resume.save
+    real = Saver.save
 
     def saved(*arguments):
         for folder in ("run", "run/checkpoints"):
@@ -296,7 +298,7 @@ def test_the_lock_is_held_while_steps_are_made_and_given_back(tmp_path, monkeypa
             seen.append(folder)
         return real(*arguments)
 
-    monkeypatch.setattr(resume, "save", saved)
+    monkeypatch.setattr(Saver, "save", saved)
     for _ in range(2):  # the second moves the first one's files aside, and not the locks
         threads.run(1, lambda comm: fit(options(tmp_path), comm))
     assert len(seen) == 4

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from hpcai.train.reporting import progress_line
-from hpcai.train.reporting.progress_line import ProgressLine, columns, fit_line, terminal
+from hpcai.run import progress_line
+from hpcai.run.progress_line import ProgressLine, columns, fit_line, terminal
 
 PARTS = ["epoch  1/20", "step    25/100", "loss 0.5000", "1:23 left", "12,345 samples/s"]
 
@@ -51,8 +51,8 @@ def rate():
 
 def test_on_a_terminal_one_line_is_drawn_again_and_never_deleted_first(screen):
     line = ProgressLine(100, 50, 0, "samples")
-    line.show(1, 0.5, rate)
-    line.show(26, 0.25, rate)
+    line.show(1, {"loss": 0.5}, rate)
+    line.show(26, {"loss": 0.25}, rate)
     drawn = seen(screen[0]).split("\r")[1:]
     assert len(drawn) == 2
     assert all(frame.endswith("\x1b[K") and frame.count("\x1b") == 1 and "\n" not in frame for frame in drawn)
@@ -64,7 +64,7 @@ def test_it_is_as_wide_as_the_terminal_is_now(screen):
     line = ProgressLine(100, 50, 0, "samples")
     for width in (200, 80, 40, 10, 1):
         resize(screen[1], width)
-        line.show(50, 0.5, rate)
+        line.show(50, {"loss": 0.5}, rate)
         assert len(seen(screen[0]).strip("\r").removesuffix("\x1b[K")) < width
 
 
@@ -80,11 +80,11 @@ def test_parts_that_do_not_fit_are_dropped_from_the_end(done):
 
 def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(screen):
     line = ProgressLine(100, 50, 0, "samples")
-    line.show(1, 0.5, rate)
+    line.show(1, {"loss": 0.5}, rate)
     line.print("epoch 1")
     line.close()
     assert seen(screen[0]).endswith("\repoch 1\x1b[K\r\n")
-    line.show(2, 0.5, rate)
+    line.show(2, {"loss": 0.5}, rate)
     line.close()
     line.close()
     assert seen(screen[0]).endswith("\x1b[K\r\x1b[K")
@@ -97,7 +97,7 @@ def test_a_dumb_terminal_and_a_batch_job_get_plain_lines(screen, monkeypatch, na
     monkeypatch.delenv(name, raising=False) if value is None else monkeypatch.setenv(name, value)
     monkeypatch.setattr(progress_line, "LINE_S", 0.0)
     line = ProgressLine(100, 50, 0, "samples")
-    line.show(1, 0.5, rate)
+    line.show(1, {"loss": 0.5}, rate)
     line.close()
     assert seen(screen[0]) == "epoch 1/2  step   1/100  loss 0.5000  --:-- left  12,345 samples/s\r\n"
 
@@ -106,10 +106,10 @@ def test_a_pipe_gets_a_plain_line_now_and_then(monkeypatch, capsys):
     monkeypatch.setenv("TERM", "xterm")
     line = ProgressLine(100, 50, 0, "samples")
     for step in range(1, 100):
-        line.show(step, 0.5, rate)
+        line.show(step, {"loss": 0.5}, rate)
     assert capsys.readouterr().err == ""
     monkeypatch.setattr(progress_line, "LINE_S", 0.0)
-    line.show(100, 0.5, rate)
+    line.show(100, {"loss": 0.5}, rate)
     (printed,) = capsys.readouterr().err.splitlines()
     assert printed.startswith("epoch 2/2  step 100/100  loss 0.5000  0 s left")
 
@@ -134,15 +134,15 @@ def test_the_rate_is_computed_only_when_the_line_is_drawn(capsys):
     def never():
         raise AssertionError
 
-    ProgressLine(100, 50, 0, "samples").show(1, 0.5, never)
+    ProgressLine(100, 50, 0, "samples").show(1, {"loss": 0.5}, never)
 
 
 def test_the_time_that_is_left_is_that_of_steps_since_the_start(screen, monkeypatch):
     clock = iter([0, 10, 15])
     monkeypatch.setattr(progress_line, "perf_counter", lambda: float(next(clock)))
     line = ProgressLine(1100, 100, 1000, "samples")  # a run that was resumed after step 1,000
-    line.show(1001, 0.5, rate)
-    line.show(1011, 0.5, rate)  # 10 steps in 5 s, so the other 89 take 44 s
+    line.show(1001, {"loss": 0.5}, rate)
+    line.show(1011, {"loss": 0.5}, rate)  # 10 steps in 5 s, so the other 89 take 44 s
     assert "44 s left" in seen(screen[0])
 
 

@@ -2,57 +2,65 @@
 
 The votes of a step tell all ranks when every shard is written. Rank 0 then gathers the shards' entries for the manifest, and its
 thread commits the checkpoint. At most one checkpoint is in progress. The threads make no collective calls and hold neither
-replica nor communicator, so that both are freed after a failure.
+state nor communicator, so that both are freed after a failure.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
-import sys
-import time
-from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
-
-import numpy as np
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
 
 from hpcai.checkpoint import naming
-from hpcai.checkpoint.contents import FlatLayout, Manifest, Shard
+from hpcai.checkpoint.contents import Manifest, Shard
 from hpcai.checkpoint.image import ShardImage
 from hpcai.checkpoint.retention import Retention, attempt
-from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.checkpoint.writer import CheckpointWriter
+from hpcai.comm import patience
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.votes import any_true
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, copy_into
 from hpcai.errors import CheckpointError
-from hpcai.train import signals
-from hpcai.train.replica import Replica
-from hpcai.train.state import arrays
-
-T = TypeVar("T")
-
-MAX_PAUSE_S = 0.05
-"""The longest pause between two checks of whether all ranks' threads are done."""
-
-WARN_AFTER_S = 60.0
-"""A warning is printed if threads take longer than this."""
+from hpcai.run import signals
+from hpcai.run.state import Capture, Copier, RunState
 
 NOT_ON_DISK = "checkpoints are still not on disk"
 
+ABANDON_S = 2.0
+"""How long a run that ends with an error waits for its thread, before it releases its folder."""
+
+
+class _HostCopier:
+    """The Copier that copies at once."""
+
+    is_asynchronous = False
+
+    def pin(self, buffer: Array | None) -> None:
+        """Do nothing."""
+
+    @contextlib.contextmanager
+    def copying(self) -> Iterator[Callable[[Array, Array], None]]:
+        """Yield the function that copies."""
+        yield copy_into
+
+    def waiter(self) -> Callable[[], None]:
+        """Return a function that does nothing."""
+        return lambda: None
+
 
 class Saver:
-    """Writes a run's checkpoints into a store. Every rank makes the same calls."""
+    """Writes a run's checkpoints into a store. Every rank makes the same calls. votes: this rank's."""
 
-    def __init__(self, replica: Replica, comm: Communicator, place: Store, keep: int | None):
-        self.replica = replica
+    def __init__(self, comm: Communicator, store: Store, keep: int | None, votes: Array):
         self.comm = comm
-        self._writer = CheckpointWriter(comm, Retention(place, keep))
+        self._votes = votes
+        self._writer = CheckpointWriter(comm, Retention(store, keep))
         self._thread = WriterThread()
         self._has_begun = False
-        self._layouts: list[FlatLayout] = []
-        self._votes_on_copies = False
+        self._votes_on_copies: bool | None = None
         self._before: list[WriteTask] | None = None
         self._manifest = Manifest("training", 0, {}, [])
         self._is_sparse = False
@@ -77,38 +85,38 @@ class Saver:
     @property
     def under_way(self) -> bool:
         """Whether a checkpoint is not durable yet, as far as this rank knows."""
-        return any(task is not None for task in (self._copying, self._writing, self._committing))
+        return not (self._copying is None and self._writing is None and self._committing is None)
 
-    def require_possible(self, step: int, meta: dict[str, Any], count: int) -> None:
+    def require_possible(self, state: RunState, step: int, count: int) -> None:
         """Raise CheckpointError, on all ranks, unless a checkpoint of the present state can be written. Collective.
 
         count: for how many checkpoints the store must have room.
         """
-        self._prepare()
-        self._writer.require_possible(self._described(step, meta), count)
+        capture = state.capture(step)
+        self._prepare(capture)
+        self._writer.require_possible(capture.manifest, count)
 
-    def save(self, step: int, meta: dict[str, Any]) -> None:
-        """Copy this rank's state and start to write it. Before the arrays change, call `snapshot.wait_before_change`.
-        Collective. Waits for a checkpoint that is still under way. meta: JSON, the same on all ranks.
+    def save(self, state: RunState, step: int) -> None:
+        """Copy this rank's state and start to write it. Collective. Waits for a checkpoint that is still under way.
 
         After a recovery, a checkpoint of this step that is already complete is not written again: its contents are the same.
         """
         self.finish()
         if not self._has_begun and self._begin(naming.name_of(step)):
             return
-        self._manifest = self._described(step, meta)
-        self._is_sparse = any(entry.name == "pruned" and entry.counter for entry in self.replica.persistent())
-        runs = self._prepare()
-        snapshot = self.replica.snapshot
-        with snapshot.copying() as copy:
-            self._writer.copy(runs, copy)
+        capture = state.capture(step)
+        self._manifest = capture.manifest
+        self._is_sparse = capture.sparse
+        copier = self._prepare(capture)
+        with copier.copying() as copy:
+            self._writer.copy(capture.runs, copy)
         if self._votes_on_copies:
-            self._copying = self._begin_task(snapshot.waiter())
+            self._copying = self._begin_task(copier.waiter())
         else:
             self.comm.barrier()
-            self._write(snapshot.waiter())
+            self._write(copier.waiter())
 
-    def process_votes(self, votes: Array) -> None:
+    def process_votes(self, votes: Sequence[float] | Array) -> None:
         """Process a step's votes. If all ranks have finished writing, the checkpoint is committed. Later votes tell that the
         commit is done; a failed commit is reported by `finish`. Collective.
         """
@@ -144,16 +152,22 @@ class Saver:
         """
         failure = self.finish()
         if self._has_begun:
-            on_root_in_thread(self.comm, lambda: attempt(self.store.discard))
+            self.comm.on_root(lambda: attempt(self.store.discard), slow=True)
         if failure:
             raise CheckpointError(self._failure)
 
-    def for_new_group(self, replica: Replica, comm: Communicator) -> Saver:
+    def abandon(self) -> None:
+        """Wait a moment for this rank's thread, so that it does not write into a folder that the next run has. Not collective."""
+        for task in (self._writing, self._committing):
+            if task is not None:
+                task.ends_within(ABANDON_S)
+
+    def for_new_group(self, comm: Communicator) -> Saver:
         """Return a saver for the new group of ranks after a failure. Not collective.
 
         Only the next save waits for a checkpoint in progress, and may remove it.
         """
-        fresh = Saver(replica, comm, self.store, self.retention.keep)
+        fresh = Saver(comm, self.store, self.retention.keep, self._votes)
         fresh._writer.retention = self.retention
         tasks = (*(self._before or []), self._copying, self._writing, self._committing, self._tidying)
         fresh._before = [task for task in tasks if task is not None]
@@ -165,8 +179,6 @@ class Saver:
         """
         _all_done(self.comm, self._before or [])  # threads of the former saver may still be writing
         self._has_begun = True
-        # A node's shard is written only after all its GPUs have copied, which a step's votes tell without a wait.
-        self._votes_on_copies = self.comm.layout.largest > 1 and any_true(self.comm, self.replica.snapshot.is_asynchronous)
         recovered, self._before = self._before is not None, None
         store, retention = self.store, self.retention
 
@@ -180,39 +192,20 @@ class Saver:
         self._tidying = None
         return bool(self.comm.on_root(lambda: task.result))
 
-    def _prepare(self) -> list[ArrayRun]:
-        """Return this rank's runs, for which the writer then has memory. Collective."""
-        runs = arrays.runs(self.replica)
-        self._writer.prepare(runs, arrays.layout_index(self.replica))
-        self.replica.snapshot.pin(self._writer.memory)
-        return runs
-
-    def _described(self, step: int, meta: dict[str, Any]) -> Manifest:
-        """Return the manifest without its shards; only that of rank 0 is complete. Collective."""
-        replica = self.replica
-        if not self._layouts:
-            self._layouts = self._of_each_layout(arrays.flat_layout(replica))
-        counters = self._of_each_layout(arrays.counters(replica))
-        meta = meta | {"mesh": replica.mesh.sizes._asdict(), "ranks": self.comm.size, "counters": counters}
-        if replica.role.servers:
-            meta["servers"] = replica.role.servers
-        return Manifest("training", step, meta, self._layouts)
-
-    def _of_each_layout(self, value: T) -> list[T]:
-        """Return on rank 0 the value of each layout's first rank, and on other ranks their own value. Collective."""
-        mesh = self.replica.mesh
-        if mesh.dp.size == self.comm.size:
-            return [value]
-        numbered = self.comm.gather_object((arrays.layout_index(self.replica), value) if mesh.dp.rank == 0 else None)
-        if numbered is None:
-            return [value]
-        by_index = dict(pair for pair in numbered if pair is not None)
-        return [by_index[index] for index in sorted(by_index)]
+    def _prepare(self, capture: Capture) -> Copier:
+        """Let the writer have memory for the captured runs, and return what copies them. Collective."""
+        copier = capture.copier or _HostCopier()
+        self._writer.prepare(capture.runs, capture.layout)
+        copier.pin(self._writer.memory)
+        if self._votes_on_copies is None:
+            # A node's shard is written only after all its GPUs have copied, which a step's votes tell without a wait.
+            self._votes_on_copies = self.comm.layout.largest > 1 and any_true(self.comm, copier.is_asynchronous)
+        return copier
 
     def _begin_task(self, work: Callable[[], Any]) -> WriteTask:
         """Let the thread do this rank's part of the checkpoint, and then cast this rank's vote."""
-        self.replica.votes[signals.CHECKPOINT_VOTES] = 0
-        return self._thread.begin(WriteTask(work, functools.partial(_vote, self.replica.votes, signals.WRITTEN)))
+        self._votes[signals.CHECKPOINT_VOTES] = 0
+        return self._thread.begin(WriteTask(work, functools.partial(_vote, self._votes, signals.WRITTEN)))
 
     def _write(self, copied: Callable[[], None]) -> None:
         """Let the thread write this rank's file, if it has one, once `copied` has returned."""
@@ -234,39 +227,16 @@ class Saver:
         failure = self._writing.wait()
         outcome = self._writer.gather(self._writing.result, failure)
         self._writing = None
-        self.replica.votes[signals.CHECKPOINT_VOTES] = 0
+        self._votes[signals.CHECKPOINT_VOTES] = 0
         manifest = self._manifest._replace(shards=outcome.shards)
         conclude = functools.partial(self.retention.commit_and_prune, manifest, outcome.failed)
-        commit = WriteTask(conclude, functools.partial(_vote, self.replica.votes, signals.COMMITTED))
+        commit = WriteTask(conclude, functools.partial(_vote, self._votes, signals.COMMITTED))
         self._committing = self._thread.begin(commit) if self.comm.rank == 0 else WriteTask.none()
 
 
-def on_root_in_thread(comm: Communicator, work: Callable[[], Any], late: str = NOT_ON_DISK) -> Any:
-    """Run `work` on a thread of rank 0 and return its result on all ranks. Collective.
-
-    Unlike with `comm.on_root`, the work may take longer than ranks wait for each other. late: the warning to print after a while.
-    Raises: CheckpointError if the work fails.
-    """
-    task = WriterThread().begin(WriteTask(work)) if comm.rank == 0 else WriteTask.none()
-    _all_done(comm, [task], late)
-    result, failure = comm.broadcast_object((task.result, task.wait()))
-    if failure:
-        raise CheckpointError(failure)
-    return result
-
-
-def _all_done(comm: Communicator, tasks: Iterable[WriteTask], late: str = NOT_ON_DISK) -> None:
-    """Wait for all ranks' threads. Ranks poll in short calls, so that no call waits long, even for a slow disk. Collective."""
-    pause, began, warned, done = 0.0005, time.monotonic(), False, np.zeros(1, np.int32)
-    while True:
-        done[0] = all(task.done for task in tasks)
-        if comm.allreduce(done, "min")[0]:
-            return
-        if comm.rank == 0 and not warned and time.monotonic() - began > WARN_AFTER_S:
-            warned = True
-            print(f"hpcai: warning: {late}, {WARN_AFTER_S:.0f} s later", file=sys.stderr, flush=True)
-        time.sleep(pause)
-        pause = min(2 * pause, MAX_PAUSE_S)
+def _all_done(comm: Communicator, tasks: Sequence[WriteTask]) -> None:
+    """Wait for all ranks' threads, however slow the disk is. Collective."""
+    patience.wait(comm, lambda seconds: all(task.ends_within(seconds) for task in tasks), NOT_ON_DISK)
 
 
 def _write(store: Store, name: str, image: ShardImage | None, is_sparse: bool, copied: Callable[[], None]) -> Shard | None:

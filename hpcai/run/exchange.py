@@ -1,0 +1,107 @@
+"""The one short all-reduce that ends a step of `Run.steps`. It sums the votes, the program's requests and the logged values."""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.comm.communicator import Communicator
+from hpcai.core.text import short_repr
+from hpcai.core.xp import Array
+from hpcai.errors import UsageError
+from hpcai.run import signals
+
+MAX_NAMES = 100
+"""The most names that a run logs. Each costs every step's all-reduce 16 bytes."""
+
+NAME = re.compile(r"\w[\w./@-]{0,99}", re.ASCII)
+RESERVED = ("step", "step_ms", "not_finite")
+"""The names that a run itself gives to fields of metrics.jsonl."""
+
+CHECKPOINT, STOP, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 4)
+"""Positions in the summed array, after the votes. From VALUES on, each name has the sum and the count of its values."""
+
+
+class StepOutcome(NamedTuple):
+    """What all ranks know after a step. sums: of the votes and requests; means: of the logged values, by name."""
+
+    sums: list[float]
+    means: dict[str, float]
+
+
+class StepExchange:
+    """Collects this rank's requests and values during a step, and sums them over the ranks at its end."""
+
+    def __init__(self, votes: Array):
+        self._votes = votes
+        self._positions: dict[str, int] = {}
+        self._own = [0.0] * VALUES
+        self._buffer = np.zeros(VALUES)
+        self._new: dict[str, list[float]] = {}
+
+    def request(self, position: int) -> None:
+        """Ask for a CHECKPOINT or a STOP after this step."""
+        self._own[position] = 1.0
+
+    def log(self, values: Mapping[str, Any]) -> None:
+        """Add numbers to this step's. Raises: UsageError."""
+        own = self._own
+        for name, value in values.items():
+            if type(value) is not float:
+                value = _as_float(name, value)
+            position = self._positions.get(name)
+            if position is None:
+                self._log_new(name, value)
+            else:
+                own[position] += value
+                own[position + 1] += 1.0
+
+    def sum(self, comm: Communicator) -> StepOutcome:
+        """Return the step's outcome, and begin the next step. Collective. Raises: UsageError for too many names."""
+        own = self._own
+        own[: signals.COUNT] = self._votes.tolist()
+        self._buffer[:] = own
+        self._own = [0.0] * len(own)
+        sums = comm.allreduce(self._buffer).tolist()
+        means = {name: sums[at] / sums[at + 1] for name, at in self._positions.items() if sums[at + 1]}
+        if sums[NEW_NAMES]:
+            means |= self._agree_on_names(comm)
+        return StepOutcome(sums, means)
+
+    def _log_new(self, name: str, value: float) -> None:
+        if name in RESERVED or not NAME.fullmatch(name):
+            allowed = f"up to 100 letters, digits and _./@-, other than {', '.join(RESERVED)}"
+            raise UsageError(f"log expected a name of {allowed}, got {short_repr(name)}")
+        self._new.setdefault(name, []).append(value)
+        self._own[NEW_NAMES] = 1.0
+
+    def _agree_on_names(self, comm: Communicator) -> dict[str, float]:
+        """Give the names that any rank has logged for the first time their positions, and return their means. Collective."""
+        own, self._new = self._new, {}
+        names = list(comm.allreduce_object(dict.fromkeys(own), operator.or_))
+        if (count := len(self._positions) + len(names)) > MAX_NAMES:
+            raise UsageError(
+                f"log expected at most {MAX_NAMES} names in a run, got {count}; give a name to a quantity, not to a step"
+            )
+        for name in names:
+            self._positions[name] = len(self._own)
+            self._own += [0.0, 0.0]
+        self._buffer = np.zeros(len(self._own))
+        totals = comm.allreduce(np.array([[sum(own.get(name, ())), len(own.get(name, ()))] for name in names], np.float64))
+        return {name: total / count for name, (total, count) in zip(names, totals.tolist(), strict=True)}
+
+
+def _as_float(name: str, value: Any) -> float:
+    """Return a number, or the one element of an array of any library."""
+    try:
+        number = value.item() if hasattr(value, "item") else value
+        if not isinstance(number, (str, bytes)):
+            return float(number)
+    except (TypeError, ValueError, RuntimeError, OverflowError):
+        pass
+    got = f"an array {tuple(value.shape)}" if getattr(value, "shape", ()) else short_repr(value)
+    raise UsageError(f"log expected a number for {name}, got {got}")

@@ -1,0 +1,174 @@
+"""A run's folder: where its files and checkpoints lie, which checkpoint it resumes, and where an earlier run's files go."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from hpcai.checkpoint import finding, naming, storage
+from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
+from hpcai.checkpoint.local import LocalStore
+from hpcai.checkpoint.storage import Store
+from hpcai.comm.communicator import Communicator
+from hpcai.core import log
+from hpcai.core.text import counted
+from hpcai.errors import CheckpointError
+from hpcai.run import lock
+
+T = TypeVar("T")
+
+RUN_FILES = ("checkpoints", "events.jsonl", "metrics.jsonl", "summary.json", "tensorboard", "report.html")
+"""The names of the files and folders that every run may have in its folder."""
+
+
+class RunFolder(NamedTuple):
+    """The places of a run.
+
+    run_dir: a folder; or a URL, which gets only checkpoints.
+    checkpoint_dir: a folder or URL; None: checkpoints in run_dir.
+    resume: "never", "auto", or the path or URL of a checkpoint.
+    """
+
+    run_dir: str | Path
+    checkpoint_dir: str | Path | None = None
+    resume: str = "never"
+
+    @property
+    def path(self) -> Path | None:
+        """The folder of metrics, events and summary; None if run_dir is a URL."""
+        return storage.local(self.run_dir)
+
+    @property
+    def location(self) -> str | Path:
+        """The folder or URL of the checkpoints."""
+        return self.checkpoint_dir or f"{str(self.run_dir).rstrip('/')}/checkpoints"
+
+    def local_folders(self) -> list[Path]:
+        """Return the local folders that the run writes into and locks."""
+        return [folder for folder in (self.path, storage.local(self.location)) if folder is not None]
+
+    def open_store(self) -> Store:
+        """Return the store of the run's checkpoints. Raises: CheckpointError for a URL that cannot be used."""
+        return storage.open_store(self.location)
+
+    def resumed(self) -> tuple[Store, str]:
+        """Return the store that `resume` names, and the name of the checkpoint in it; "" means any checkpoint."""
+        if self.resume in ("auto", "never"):
+            return self.open_store(), ""
+        return finding.resolve(self.resume)
+
+    def newest(self) -> CheckpointReader | None:
+        """Open the checkpoint that the run resumes, on one rank; None if there is none with a readable manifest."""
+        if self.resume == "never":
+            return None
+        try:
+            return finding.search(*self.resumed(), lambda reader: reader, warns=False)
+        except BrokenCheckpoint:  # which `read` reports
+            return None
+
+    def prepare(self, comm: Communicator) -> Store:
+        """Check that checkpoints can be written, remove incomplete ones, and return the store. Collective.
+
+        Raises: CheckpointError or OSError, on all ranks.
+        """
+        store = comm.on_all(self.open_store)
+
+        def probe() -> None:
+            try:
+                store.probe()
+                store.discard()
+            except OSError as error:
+                raise CheckpointError(
+                    f"checkpoints cannot be written to {self.checkpoint_dir or self.run_dir}: {error}"
+                ) from None
+
+        comm.on_root(self.require_checkpoint)
+        comm.on_root(probe)
+        return store
+
+    def require_checkpoint(self) -> None:
+        """Raise CheckpointError if `resume` is a path without a checkpoint."""
+        store, name = (None, "") if self.resume in ("auto", "never") else self.resumed()
+        if store is not None and name and (problem := finding.why_absent(store, name)):
+            raise CheckpointError(f"--resume {self.resume} {problem}; {finding.ADVICE}, or give --resume never to start afresh")
+
+    def require_free(self) -> None:
+        """Raise CheckpointError if a fresh run would mix its checkpoints with those of another run."""
+        if self.checkpoint_dir and self.open_store().names():
+            raise CheckpointError(
+                f"{self.checkpoint_dir} has checkpoints of an earlier run; continue that run with --resume auto, "
+                "or give another --checkpoint-dir"
+            )
+
+    def read(self, comm: Communicator, read: Callable[[CheckpointReader], T]) -> T | None:
+        """Return `read` of the checkpoint to resume; None if there is none. Collective.
+
+        If `read` raises BrokenCheckpoint on any rank, the checkpoint before is tried, after a warning.
+        Raises: CheckpointError, on all ranks, if no candidate can be read.
+        """
+        if self.resume == "never":
+            return None
+        store, name = comm.on_root(self.resumed)
+        try:
+            return finding.search(store, name, read, comm)
+        except NewerCheckpoint as error:
+            raise CheckpointError(f"{error}, or give an older checkpoint with --resume") from None
+        except BrokenCheckpoint as error:
+            raise CheckpointError(f"{error}; give another one with --resume, or start afresh with --resume never") from None
+
+    def set_aside(self, names: Iterable[str] = RUN_FILES) -> bool:
+        """Move an earlier run's files of these names to previous-N; return whether there were any. On rank 0."""
+        if self.path is not None:
+            return _set_aside(self.path, names)
+        store = self.open_store()
+        if checkpoints := store.names():
+            store.set_aside(checkpoints)
+        return bool(checkpoints)
+
+    def announce_aside(self, resume: str = "--resume auto") -> None:
+        """Print that `set_aside` has moved files. resume: how the user would have continued the earlier run."""
+        notice = (
+            f"files of an earlier run in {self.run_dir} were moved to its previous-N folders; take {resume} to continue a run"
+        )
+        print(f"hpcai: {notice}", file=sys.stderr, flush=True)
+
+
+def leave_branch(store: Store, step: int) -> None:
+    """Set aside all checkpoints after `step`, the step from which a run continues. On rank 0.
+
+    These checkpoints are broken or belong to a branch that the run abandons, and the next resume would use them.
+    """
+    later = [name for name in store.names() if naming.step_of(name) > step]
+    if later:
+        aside = store.set_aside(later)
+        checkpoints = f"{counted(len(later), 'later checkpoint')} {'was' if len(later) == 1 else 'were'}"
+        log.warn(f"the run continues after step {step:,}; {checkpoints} moved to {aside}")
+
+
+def _set_aside(folder: Path, names: Iterable[str]) -> bool:
+    """Move the named files except locks; return whether there were any. A link's target stays on its file system."""
+    present = [folder / name for name in names if (folder / name).exists()]
+    present = [path for path in present if not path.is_dir() or _has_files(path)]
+    old = folder / naming.next_previous(path.name for path in folder.iterdir())
+    for path in present:
+        if path.is_dir() and path.is_symlink():
+            LocalStore(path).set_aside(LocalStore(path).names())
+            continue
+        old.mkdir(exist_ok=True)
+        if not path.is_dir():
+            path.rename(old / path.name)
+            continue
+        (old / path.name).mkdir()
+        for child in sorted(path.iterdir(), reverse=True):  # the newest first, as in LocalStore.set_aside
+            if child.name != lock.NAME:
+                child.rename(old / path.name / child.name)
+    return bool(present)
+
+
+def _has_files(folder: Path) -> bool:
+    """Return whether a folder has files other than a lock; for a link, whether its target has a checkpoint."""
+    if folder.is_symlink():
+        return bool(LocalStore(folder).names())
+    return any(child.name != lock.NAME for child in folder.iterdir())

@@ -1,0 +1,564 @@
+"""`Run`: the loop of a long job, with its folder, checkpoints, signals, events and recovery."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import re
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from time import monotonic, perf_counter, time
+from types import TracebackType
+from typing import Any, TypeVar
+
+from hpcai.checkpoint.format import CheckpointReader
+from hpcai.comm import job, votes
+from hpcai.comm.checks import name_ranks
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.rank_failure import all_or_none
+from hpcai.comm.tuning_cache import machine
+from hpcai.core.arguments import require, whole
+from hpcai.core.output import unfailing
+from hpcai.core.text import name_list, short_repr
+from hpcai.core.xp import Array
+from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
+from hpcai.monitor import Sink
+from hpcai.run import exchange, recovery, settings, signals, step_log
+from hpcai.run.events import Events
+from hpcai.run.exchange import StepExchange, StepOutcome
+from hpcai.run.folder import leave_branch
+from hpcai.run.lock import Locks
+from hpcai.run.progress_line import ProgressLine
+from hpcai.run.recovery import StepRecovery
+from hpcai.run.saving import Saver
+from hpcai.run.settings import RunSettings
+from hpcai.run.signals import no_votes
+from hpcai.run.sinks import Monitoring, Sinks
+from hpcai.run.state import RecoverableState, RunState
+from hpcai.run.step_log import StepLog
+from hpcai.run.tracked.state import TrackedState
+
+T = TypeVar("T")
+
+StepFunction = Callable[[int, Communicator], object]
+"""Makes one step, given its number and the ranks that are left."""
+
+_FLAG = re.compile(
+    r"(?<![\w/-])--(run-dir|checkpoint-dir|keep-checkpoints|resume|tensorboard|metrics-[a-z]+)(?: (auto|never))?\b"
+)
+
+
+class Run:
+    """A long job around a loop of your own: checkpoints that resume on any number of ranks, pre-emption, and metrics.
+
+    A context manager. All ranks enter it, and make the same calls of `track`, `steps` and `repeat`.
+
+    Args:   run_dir: the folder of checkpoints, metrics.jsonl, events.jsonl and summary.json; one run at a time may use it.
+                A URL gets only the checkpoints. None: nothing is written, and signals keep their meaning.
+            comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
+            resume: "auto" continues from the newest intact checkpoint, if there is one; "never" moves an earlier run's files
+                to previous-N; or the path or URL of a checkpoint.
+            checkpoint_steps, checkpoint_minutes: the longest distance between checkpoints; None: no limit. The end of the
+                steps and a signal write one too.
+            checkpoint_dir: a folder or URL for the checkpoints, in place of run_dir/checkpoints.
+            keep_checkpoints: how many of the newest checkpoints stay.
+            signals: those on which the run writes a checkpoint and ends with exit code 85. Ctrl-C does so with code 130.
+            metrics_file, metrics_textfile, metrics_port, tensorboard, sinks: as for `hpcai.fit`.
+            quiet: print no progress.
+            as_command: errors name these settings as flags, such as --run-dir.
+    Raises: UsageError; on entering, FolderTaken and CheckpointError, on all ranks.
+
+    >>> import numpy as np, tempfile
+    >>> from hpcai.comm import threads
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     for total in (2, 5):
+    ...         with Run(folder, threads.alone(), quiet=True) as run:
+    ...             counts = run.track(counts=np.zeros(2))
+    ...             for step in run.steps(total):
+    ...                 counts += 1
+    >>> counts
+    array([5., 5.])
+    """
+
+    def __init__(
+        self,
+        run_dir: str | Path | None,
+        comm: Any = None,
+        *,
+        resume: str | Path = "auto",
+        checkpoint_steps: int | None = None,
+        checkpoint_minutes: float | None = 10.0,
+        checkpoint_dir: str | Path | None = None,
+        keep_checkpoints: int = 2,
+        signals: Sequence[str] = ("USR1", "TERM"),
+        metrics_file: str | Path | None = None,
+        metrics_textfile: str | Path | None = None,
+        metrics_port: int | str | None = None,
+        tensorboard: bool = False,
+        sinks: Sequence[Sink] = (),
+        quiet: bool = False,
+        as_command: bool = False,
+    ):
+        self.comm: Communicator = job.default(comm)
+        """The ranks; after a failure, those that go on."""
+        self.step = 0
+        """The number of steps that are done, in earlier starts too."""
+        self._as_command = as_command
+        with self._errors_of_all_ranks():
+            monitoring = Monitoring(metrics_file, metrics_textfile, metrics_port, tensorboard, sinks, quiet)
+            given = RunSettings(checkpoint_steps, checkpoint_minutes, keep_checkpoints, signals, monitoring)
+            self.settings = settings.checked(given)
+            self.folder = settings.folder_of(run_dir, checkpoint_dir, resume)
+        self.path = None if self.folder is None else self.folder.path
+
+        self.votes = no_votes()
+        self.locks = Locks([] if self.folder is None else self.folder.local_folders())
+        self.events = Events(monitoring.metrics_path(self.path), Sinks(self.path, monitoring, lambda: self.comm))
+        self.saver: Saver | None = None
+        self.saved_step = 0
+        self.recoveries: list[dict[str, Any]] = []
+        self.options: dict[str, Any] = {}
+        self.new_line: Callable[[int], ProgressLine] = partial(ProgressLine, None, 0, unit="steps")
+        self._tracked = TrackedState(self.comm, self.resume)
+        self.state: RunState = self._tracked
+
+        self._exchange = StepExchange(self.votes)
+        self._outcome: StepOutcome | None = None
+        self._summed_votes: Sequence[float] | Array = no_votes()
+        self._log: StepLog | None = None
+        self._loop: Generator[int, None, None] | None = None
+        self._stack: contextlib.ExitStack | None = None
+        self._checkpoint_at = math.inf
+        self._reported_step = 0
+        self._was_entered = False
+        self._has_resumed = False
+        self._has_made_steps = False
+        self._is_advanced = True
+        self._is_concluded = False
+
+    def __enter__(self) -> Run:
+        with contextlib.ExitStack() as stack, self._errors_of_all_ranks():
+            if self._was_entered:
+                raise UsageError("expected a new Run, got one that was entered before; a new Run resumes from its checkpoint")
+            self._was_entered = True
+            stack.callback(self.locks.close)
+            self._meet("with Run(...)", folder=self.folder, **self.settings.shared())
+            if self.folder is not None:
+                stack.enter_context(signals.recording(self.settings.signals))
+                self.locks.token = self.comm.on_root(self._lock, slow=True)
+                self.saver = Saver(self.comm, self.folder.prepare(self.comm), self.settings.keep_checkpoints, self.votes)
+            self.comm.on_root(partial(self.settings.monitoring.require_possible, self.path))
+            stack.enter_context(self.events.closing(lambda: self.step))
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        stack, self._stack = self._stack, None
+        assert stack is not None
+        if self._loop is not None:
+            self._loop.close()
+        if error is not None:
+            if self.saver is not None:
+                self.saver.abandon()
+            stack.__exit__(kind, error, trace)
+            return
+        with stack, self._errors_of_all_ranks():
+            if self._log is not None or self.state is self._tracked:
+                self._end()
+
+    def track(self, **state: Any) -> Any:
+        """Name state that checkpoints hold, and restore it if the run resumes. Collective for a new name.
+
+        Call it before the steps. A loop that makes new values in place of changing them, as with JAX, calls it again in every
+        step with the new values; that costs nothing.
+
+        Args:   state: by name: arrays of numpy, cupy, PyTorch or JAX; nests of dicts, lists and tuples with arrays, numbers
+                and texts; a GradientReducer; a loader; objects with `state_dict` and `load_state_dict`. State must be equal on
+                all ranks, unless it is wrapped in `hpcai.sharded` or `hpcai.per_rank`.
+        Returns: the value; for several names, a tuple of their values. What can be changed is restored in place, and returned
+            itself.
+        Raises: UsageError (state that cannot be saved, or differs between ranks), CheckpointError (the checkpoint has other
+            names or shapes), on all ranks.
+        """
+        tracked = self._tracked
+        if self._log is not None and state and state.keys() <= tracked.values.keys():
+            for name, value in state.items():
+                tracked.replace(name, value)
+        else:
+            self._track_before_steps(state)
+        values = tuple(tracked.values[name] for name in state)
+        return values[0] if len(values) == 1 else values
+
+    def __getitem__(self, name: str) -> Any:
+        """Return the present value of a tracked name. Raises: KeyError."""
+        return self._tracked.values[name]
+
+    def steps(self, total: int | None = None) -> Iterator[int]:
+        """Yield the numbers of the steps that are left, from `step` up to total - 1. Collective.
+
+        Between two steps the ranks agree on signals, write checkpoints in the background and report the logged values. After
+        the last step a checkpoint is complete. A step that is left by `break` does not count; see `request_stop`.
+
+        Args:   total: the steps of the whole run; None: until `request_stop`.
+        Raises: Leave after a signal, with which a program ends with exit code 85; UsageError, CheckpointError; on all ranks.
+        Cost:   one short all-reduce in each step.
+        """
+        with self._errors_of_all_ranks():
+            self._begin_steps("steps", total)
+        self._loop = self._steps_with_signals(total)
+        return self._loop
+
+    def repeat(self, step: StepFunction, total: int | None = None, *, elastic: bool | None = None) -> None:
+        """Call step(number, comm) as in a loop over `steps`, and go on without ranks that fail. Collective.
+
+        After a failure the tracked state is that of the end of a step, reducers and loaders work on the ranks that are left, and
+        the function gets their communicator. It reads state that it replaces by `run[name]`.
+
+        Args:   elastic: True requires mpirun --with-ft ulfm; False ends the job at a failure; None survives where that is
+                possible.
+        Raises: as `steps`; RanksLost, with exit code 85, if the failed ranks had the only copy of some state.
+        Cost:   where it survives failures, a copy of the tracked state in each step.
+        """
+        with self._errors_of_all_ranks():
+            if not callable(step):
+                raise UsageError(f"repeat expected a function of the step's number and a communicator, got {short_repr(step)}")
+            survives = self._survives(elastic)
+            self._begin_steps("repeat", total)
+        with self.voting():
+            if survives:
+                self._repeat_surviving(step, total)
+            else:
+                for number in self._own_steps(total):
+                    step(number, self.comm)
+
+    def log(self, **values: Any) -> None:
+        """Report numbers of this step, such as its loss. Not collective: each name gets its mean over all ranks that log it.
+
+        They appear in the progress line, metrics.jsonl, the report, TensorBoard and Prometheus. Numbers that are logged after the
+        last step appear in summary.json.
+
+        Args:   values: by name: numbers, or arrays of one element.
+        Raises: UsageError.
+        """
+        if self._stack is None:
+            raise _outside("log")
+        self._exchange.log(values)
+
+    def request_checkpoint(self) -> None:
+        """Have a checkpoint written after this step. Any rank may call it."""
+        self._exchange.request(exchange.CHECKPOINT)
+
+    def request_stop(self) -> None:
+        """End the steps after this one, with a checkpoint. Any rank may call it."""
+        self._exchange.request(exchange.STOP)
+
+    # For clients with a `state`, votes or reports of their own. docs/notes/training.md describes them.
+
+    def resume(self, read: Callable[[CheckpointReader], T]) -> T | None:
+        """Return `read` of the checkpoint to resume, and continue after its step; None if there is none. See RunFolder.read."""
+        found = None if self.folder is None else self.folder.read(self.comm, lambda reader: (reader.step, read(reader)))
+        if found is None:
+            return None
+        self._has_resumed = True
+        self.step = self.saved_step = self._reported_step = found[0]
+        return found[1]
+
+    def open_events(self, remark: str = "", must_write: bool = True) -> None:
+        """Open metrics, progress line and sinks. Call it on rank 0. remark: ends the line that tells of a resume."""
+        line = None if self.settings.monitoring.quiet else self.new_line(self.step)
+        if line is not None and self.step:
+            of_total = "" if line.steps is None else f" of {line.steps:,}"
+            line.print(f"continuing after step {self.step:,}{of_total}{remark}")
+        about = {"step": self.step, "ranks": self.comm.size, "machine": machine(), "mpi": self.comm.transport.describe()}
+        self.events.open(about | {"options": self.options}, line, must_write)
+
+    def prepare_checkpoints(self, count: int) -> None:
+        """Before the first step, check that `count` checkpoints of the state fit into the store. Collective."""
+        if self.saver is not None:
+            self.saver.require_possible(self.state, self.step, count)
+
+    def leave_branch(self) -> None:
+        """Before the first step, set aside the checkpoints of later steps. Collective."""
+        if self.saver is not None:
+            self.comm.on_root(partial(leave_branch, self.saver.store, self.step), slow=True)
+
+    @contextlib.contextmanager
+    def voting(self) -> Iterator[None]:
+        """Within this context a signal casts this rank's vote to leave."""
+        if self.folder is None:
+            yield
+            return
+        with signals.voting(self.votes, self.settings.signals, self.comm.rank == 0):
+            yield
+
+    def remaining_steps(self, total: int | None) -> Iterator[int]:
+        """Yield `step` until it is `total` or the last one was concluded. The run ends each step for which the client has not
+        called `advance`.
+        """
+        end = math.inf if total is None else total
+        while self.step < end and not self._is_concluded:
+            self._is_advanced = False
+            yield self.step
+            if not self._is_advanced:
+                self._complete_step(self._exchange.sum(self.comm))
+                self._conclude_own_step(end)
+
+    def advance(self, step: int, summed_votes: Sequence[float] | Array) -> None:
+        """Note that `step` steps are done, and the sums of all ranks' votes in the last of them."""
+        self.step = step
+        self._summed_votes = summed_votes
+        self._is_advanced = True
+
+    def process_votes(self) -> None:
+        """Carry on with a checkpoint that is under way, as far as the last step's votes allow. Collective."""
+        if self.saver is not None and self.saver.under_way:
+            self.saver.process_votes(self._summed_votes)
+        self._report_checkpoint()
+
+    def conclude_step(self, checkpoint: bool, last: bool) -> None:
+        """Begin a checkpoint if one is due, and complete it at the end or after a signal. A second call does nothing. Collective.
+
+        Raises: Leave if a signal asked for it; CheckpointError if the last checkpoint cannot be written.
+        """
+        leave = None if last else signals.check(self._summed_votes, self.step)
+        self._is_concluded = last
+        if self.saver is None:
+            return
+        if (checkpoint or last or leave) and self.saved_step < self.step:
+            self.events.flush()
+            self.saver.save(self.state, self.step)
+            self.saved_step = self.step
+            self._schedule_checkpoint()
+        if last:
+            self.saver.close()
+            self._report_checkpoint()
+        if leave is not None:
+            if self.saver.finish():  # the failed write was reported already; older checkpoints remain
+                leave = signals.check(self._summed_votes, self.step, written=False) or leave
+            raise leave
+
+    @contextlib.contextmanager
+    def joining(self, token: str, step: int) -> Iterator[Run]:
+        """Take the place of `with run` on a rank that joins running ranks. token: that of their locks."""
+        assert self.folder is not None
+        self.locks.token = token
+        self.step = self.saved_step = self._reported_step = step
+        self.saver = Saver(self.comm, self.folder.open_store(), self.settings.keep_checkpoints, self.votes)
+        with contextlib.closing(self.locks), self.events.closing(lambda: self.step):
+            yield self
+
+    def switch_to(self, comm: Communicator, step: int) -> None:
+        """Continue among other ranks. A new rank 0 takes over locks, files and messages, and writes the missing metrics."""
+        self.comm = comm
+        self.step = step
+        self.saved_step = 0  # all write a checkpoint that is due now, unless it exists
+        self._is_concluded = False
+        self._exchange = StepExchange(self.votes)
+        if self.saver is not None:
+            self.saver = self.saver.for_new_group(comm)
+        if comm.rank == 0 and not self.events.is_open:
+            self.locks.take_over()
+            self.open_events(must_write=False)
+        self.events.flush()
+
+    def note_recovery(self, lost: list[int], before: int, seconds: float) -> None:
+        """Record a recovery. lost: the failed ranks; before: the number of ranks with them; seconds: until the rest went on."""
+        record = {"step": self.step, "lost": lost, "of": before, "ranks": self.comm.size, "seconds": seconds, "at": time()}
+        self.recoveries.append(record)
+        self.events.emit("recovery", self.step, record)
+
+    def announce_recovery(self, remark: str = "") -> None:
+        """Print a line about the last recovery."""
+        record = self.recoveries[-1]
+        failed = (
+            f"{name_ranks(record['lost'])} of {record['of']} failed" if record["lost"] else "some ranks stalled, but none failed"
+        )
+        left = "1 goes" if self.comm.size == 1 else f"{self.comm.size} go"
+        self.events.say(f"{failed}; {left} on after step {self.step:,}, {1e3 * record['seconds']:.0f} ms later{remark}")
+
+    def _lock(self) -> str:
+        self.locks.take()
+        return self.locks.token
+
+    def _meet(self, call: str, **values: Any) -> None:
+        """Raise UsageError unless all ranks make this call, with these values. Collective."""
+        self.comm.require_same("all ranks must use a run in the same way", **{"the run's next call": call}, **values)
+
+    def _track_before_steps(self, state: dict[str, Any]) -> None:
+        tracked = self._tracked
+        new = {name: value for name, value in state.items() if name not in tracked.values}
+        with self._errors_of_all_ranks():
+            if self._stack is None:
+                raise _outside("track")
+            if not state:
+                raise UsageError("track expected state by name, as in run.track(params=params), got none")
+            if new and self._log is not None:
+                raise UsageError(
+                    f"track expected all names before the first step, got {name_list(list(new))} in step {self.step:,}"
+                )
+            if new:
+                self._meet(f"track({', '.join(sorted(new))})")
+                tracked.add(new)
+            for name in state.keys() - new.keys():
+                tracked.replace(name, state[name])
+
+    def _begin_steps(self, call: str, total: int | None) -> None:
+        """Check the call and the state, and open the run's files. Collective."""
+        if self._stack is None:
+            raise _outside(call)
+        if total is not None:
+            require(total=(total, whole()))
+        if self._loop is not None:
+            self._loop.close()
+        self._meet(f"{call}({total})")
+        self.new_line = partial(ProgressLine, total, 0, unit="steps")
+        self._is_concluded = False
+        self._outcome = None
+        if self._log is None and self.state is self._tracked:
+            self._tracked.seal()
+        makes_first_step = not self._has_made_steps and (total is None or self.step < total)
+        if makes_first_step:
+            self.prepare_checkpoints(1)
+        if self._log is None:
+            self.comm.on_root(self._open_files)
+            self._log = StepLog(self.events)
+        elif self.events.line is not None:
+            self.events.line.steps = total
+        if makes_first_step:
+            self._has_made_steps = True
+            self.leave_branch()
+            self._schedule_checkpoint()
+
+    def _open_files(self) -> None:
+        if self.folder is not None and not self._has_resumed:
+            self.folder.require_free()
+            if self.folder.set_aside() and not self.settings.monitoring.quiet:
+                self.folder.announce_aside("--resume auto" if self._as_command else "resume='auto'")
+        with unfailing("stderr"):
+            self.open_events()
+
+    def _steps_with_signals(self, total: int | None) -> Generator[int, None, None]:
+        with self.voting():
+            yield from self._own_steps(total)
+
+    def _own_steps(self, total: int | None) -> Iterator[int]:
+        """Yield the remaining steps of a client that leaves votes and reports to the run."""
+        assert self._log is not None
+        begin_step = self._log.begin_step
+        with self._errors_of_all_ranks():
+            if self._outcome is not None:  # a failure may have interrupted the work after the last step
+                self._conclude_own_step(math.inf if total is None else total)
+            elif total is not None and self.step >= total:
+                self.conclude_step(checkpoint=True, last=True)
+            for step in self.remaining_steps(total):
+                begin_step()
+                yield step
+
+    def _complete_step(self, outcome: StepOutcome) -> None:
+        assert self._log is not None
+        self._outcome = outcome
+        self.advance(self.step + 1, outcome.sums)
+        self._log.end_step(self.step, outcome.means)
+
+    def _conclude_own_step(self, total: float) -> None:
+        assert self._outcome is not None
+        sums = self._outcome.sums
+        every = self.settings.checkpoint_steps
+        is_due = bool(sums[exchange.CHECKPOINT]) or (every is not None and self.step % every == 0)
+        self.process_votes()
+        self.conclude_step(is_due, self.step >= total or bool(sums[exchange.STOP]))
+        if monotonic() >= self._checkpoint_at:
+            self.request_checkpoint()
+
+    def _schedule_checkpoint(self) -> None:
+        minutes = self.settings.checkpoint_minutes
+        self._checkpoint_at = math.inf if minutes is None else monotonic() + 60 * minutes
+
+    def _report_checkpoint(self) -> None:
+        """Report the last complete checkpoint, if it is new."""
+        if self.saver is not None and self.saver.durable > self._reported_step:
+            self._reported_step = self.saver.durable
+            self.events.emit("checkpoint", self.step, {"saved": self._reported_step})
+
+    def _survives(self, elastic: bool | None) -> bool:
+        """Return whether `repeat` continues without failed ranks. Collective. Raises: UsageError if it must and cannot."""
+        self._meet("repeat", elastic=elastic)
+        if elastic is not None and not elastic:
+            return False
+        reason = votes.first(self.comm, recovery.why_impossible(self.comm))
+        if reason and elastic:
+            raise UsageError(f"elastic: {reason}")
+        return not reason
+
+    def _repeat_surviving(self, step: StepFunction, total: int | None) -> None:
+        assert isinstance(self.state, RecoverableState)
+        step_recovery = StepRecovery(self.comm, self.state)
+        membership = step_recovery.membership
+
+        def make_steps() -> None:
+            with all_or_none(membership.world):
+                for number in self._own_steps(total):
+                    step_recovery.before_step(number)
+                    step(number, self.comm)
+                    membership.given_up.clear()
+
+        def recover() -> None:
+            began = perf_counter()
+            before = self.comm.size
+            with self._errors_of_all_ranks():
+                regrouped = step_recovery.regroup(self.comm, self.step, self._outcome)
+            self.switch_to(regrouped.comm, self.step)
+            if regrouped.outcome is not None and regrouped.step > self.step:
+                self._complete_step(regrouped.outcome)
+            self.note_recovery(regrouped.lost, before, perf_counter() - began)
+            self.announce_recovery()
+
+        recovery.survive(membership, make_steps, recover)
+
+    def _end(self) -> None:
+        """Complete the last checkpoint, and write the summary. Collective."""
+        self._meet("the end of its with block", step=self.step)
+        if self._log is None:
+            return
+        self._log.latest.update(self._exchange.sum(self.comm).means)
+        if self.saver is not None and not self._is_concluded:
+            self.saver.close()
+            self._report_checkpoint()
+            if self.step > self.saved_step or not self._is_advanced:
+                self.events.warn(
+                    f"the loop was left in step {self.step:,}, which has no checkpoint, so a resume continues after step "
+                    f"{self.saved_step:,}; run.request_stop() ends the steps with a checkpoint"
+                )
+        self.comm.on_root(partial(self._write_summary, self._log))
+
+    def _write_summary(self, log: StepLog) -> None:
+        self.events.close_metrics()
+        path = None if self.path is None else self.path / "summary.json"
+        summary = log.summary(self.step, self.comm, {} if path is None else step_log.read_summary(path))
+        summary["options"] = self.options
+        if self.recoveries:
+            summary["recoveries"] = self.recoveries
+        if path is not None:
+            step_log.write_summary(path, summary)
+        self.events.emit("end", self.step, summary)
+
+    @contextlib.contextmanager
+    def _errors_of_all_ranks(self) -> Iterator[None]:
+        """Mark the errors of the body as raised by all ranks, so that a program ends with one line, and spell their settings."""
+        try:
+            yield
+        except HpcaiError as error:
+            error.everywhere = not isinstance(error, (StallError, RankFailed)) and job.has_all(self.comm)
+            if not self._as_command and error.args:
+                error.args = (_FLAG.sub(_as_keyword, str(error.args[0])), *error.args[1:])
+            raise
+
+
+def _as_keyword(flag: re.Match[str]) -> str:
+    name = flag[1].replace("-", "_")
+    return name if flag[2] is None else f"{name}={flag[2]!r}"
+
+
+def _outside(call: str) -> UsageError:
+    return UsageError(f"{call} expected a run that is open, got one outside its block; write `with hpcai.Run(...) as run:`")

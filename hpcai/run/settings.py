@@ -1,0 +1,85 @@
+"""The settings of a run, and their check."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from hpcai.checkpoint import naming
+from hpcai.core.arguments import number, one_of, require, whole
+from hpcai.core.text import short_repr
+from hpcai.errors import UsageError
+from hpcai.monitor.event import require_sinks
+from hpcai.run.folder import RunFolder
+from hpcai.run.sinks import Monitoring, address
+
+UNCATCHABLE = ("KILL", "STOP")
+
+
+class RunSettings(NamedTuple):
+    """The keywords of `Run`, which documents them, except for its places."""
+
+    checkpoint_steps: int | None
+    checkpoint_minutes: float | None
+    keep_checkpoints: int
+    signals: Sequence[str]
+    monitoring: Monitoring
+
+    def shared(self) -> dict[str, Any]:
+        """Return the settings that must be equal on all ranks."""
+        return {"checkpoint_steps": self.checkpoint_steps, "keep_checkpoints": self.keep_checkpoints, "signals": self.signals}
+
+
+def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | None:
+    """Return the run's places; None for a run that writes nothing. Raises: UsageError."""
+    if not _is_place(resume):
+        raise UsageError(f"resume: expected 'auto', 'never' or the path of a checkpoint, got {short_repr(resume)}")
+    if run_dir is None and checkpoint_dir is None and resume in ("auto", "never"):
+        return None
+    if not _is_place(run_dir):
+        raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
+    _require_place_or_none("checkpoint_dir", checkpoint_dir)
+    if naming.NAMED.fullmatch(naming.split(str(run_dir))[1]):
+        raise UsageError(f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}; `resume` takes a checkpoint")
+    return RunFolder(os.fspath(run_dir), checkpoint_dir, os.fspath(resume))
+
+
+def checked(settings: RunSettings) -> RunSettings:
+    """Return the settings with the signals by name. Raises: UsageError."""
+    if settings.checkpoint_steps is not None:
+        require(checkpoint_steps=(settings.checkpoint_steps, whole(1)))
+    if settings.checkpoint_minutes is not None:
+        require(checkpoint_minutes=(settings.checkpoint_minutes, number(above=0)))
+    require(keep_checkpoints=(settings.keep_checkpoints, whole(1)))
+    _check_monitoring(settings.monitoring)
+    return settings._replace(signals=_signal_names(settings.signals))
+
+
+def _check_monitoring(monitoring: Monitoring) -> None:
+    require(tensorboard=(monitoring.tensorboard, one_of(False, True)), quiet=(monitoring.quiet, one_of(False, True)))
+    _require_place_or_none("metrics_file", monitoring.metrics_file)
+    if monitoring.textfile is not None and not (_is_place(monitoring.textfile) and str(monitoring.textfile).endswith(".prom")):
+        raise UsageError(f"metrics_textfile: expected a path that ends in .prom, got {short_repr(monitoring.textfile)}")
+    if monitoring.port is not None:
+        address(monitoring.port)
+    require_sinks(monitoring.sinks)
+
+
+def _require_place_or_none(name: str, value: Any) -> None:
+    if value is not None and not _is_place(value):
+        raise UsageError(f"{name}: expected a path, got {short_repr(value)}")
+
+
+def _is_place(value: Any) -> bool:
+    return isinstance(value, (str, os.PathLike)) and bool(str(value)) and "\0" not in str(value)
+
+
+def _signal_names(signals: Any) -> tuple[str, ...]:
+    """Return the names without SIG of signals that are given by name or as members of `signal`."""
+    if isinstance(signals, (list, tuple)):
+        names = tuple(str(getattr(member, "name", member)).upper().removeprefix("SIG") for member in signals)
+        if all(f"SIG{name}" in signal.Signals.__members__ and name not in UNCATCHABLE for name in names):
+            return names
+    raise UsageError(f"signals: expected a list of signals that a program can catch, as in ['USR1'], got {short_repr(signals)}")

@@ -1,0 +1,70 @@
+"""What a run needs to know of its state. tracked/ implements it for `Run.track`, and so do clients with a format of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from hpcai.checkpoint.contents import Manifest
+from hpcai.checkpoint.shards import ArrayRun
+from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
+
+
+class Copier(Protocol):
+    """Copies arrays to host memory, perhaps while a GPU goes on computing."""
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether copies go on after `copying` has ended."""
+
+    def pin(self, buffer: Array | None) -> None:
+        """Prepare for copies into this buffer."""
+
+    def copying(self) -> AbstractContextManager[Callable[[Array, Array], None]]:
+        """Return a context that yields a function copy(into, x)."""
+
+    def waiter(self) -> Callable[[], None]:
+        """Return a function that waits until the copies are in the buffer. Any thread may call it."""
+
+
+class Capture(NamedTuple):
+    """A rank's part of one checkpoint.
+
+    manifest: without shards; only that of rank 0 counts.
+    runs: what this rank writes. They are copied before the next step changes them.
+    layout: the index of this rank's flat layout in the manifest.
+    sparse: whether runs that are mostly 0 get a bitmask.
+    copier: None copies at once.
+    """
+
+    manifest: Manifest
+    runs: Sequence[ArrayRun]
+    layout: int = 0
+    sparse: bool = False
+    copier: Copier | None = None
+
+
+class RunState(Protocol):
+    """State that a run saves."""
+
+    def capture(self, step: int) -> Capture:
+        """Return this rank's part of the checkpoint after `step` steps. Collective. Raises: on all ranks or on none."""
+
+
+@runtime_checkable
+class RecoverableState(RunState, Protocol):
+    """State with which `Run.repeat` survives failed ranks."""
+
+    def remember(self) -> None:
+        """Keep a copy of the present state, in place of the last copy. Not collective."""
+
+    def recover(self, comm: Communicator, survivors: Sequence[int]) -> None:
+        """Return to the remembered state, on other ranks. Collective over `comm`.
+
+        If another rank fails meanwhile, the call is made again with fewer ranks, so it must leave the copy as it is.
+
+        Args:   survivors: for each rank of `comm`, the rank that it had when it remembered.
+        Raises: RanksLost, on all ranks, if the failed ranks had the only copy of some state.
+        """

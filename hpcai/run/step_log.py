@@ -1,0 +1,80 @@
+"""The reports of a loop that logs by `Run.log`: a line of metrics for each step, the progress line, and the summary."""
+
+from __future__ import annotations
+
+import json
+import platform
+from pathlib import Path
+from time import perf_counter
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm.communicator import Communicator
+from hpcai.core import strict_json
+from hpcai.core.version import __version__
+from hpcai.monitor import journal
+from hpcai.run.events import Events
+
+
+class StepLog:
+    """Reports the steps of one start of a run, on all ranks.
+
+    latest: the last mean of each logged name.
+    """
+
+    def __init__(self, events: Events):
+        self.latest: dict[str, float] = {}
+        self._events = events
+        self._started = self._step_began = perf_counter()
+        self._steps = 0
+        self._steps_s = 0.0
+
+    def begin_step(self) -> None:
+        """Start the clock of a step."""
+        self._step_began = perf_counter()
+
+    def end_step(self, step: int, means: dict[str, float]) -> None:
+        """Report step number `step`, counted from 1."""
+        step_s = perf_counter() - self._step_began
+        self._steps += 1
+        self._steps_s += step_s
+        self.latest.update(means)
+        events = self._events
+        events.step({"step": step, **means, "step_ms": round(step_s * 1e6) / 1e3})
+        if events.line is not None:
+            events.line.show(step, self.latest, self._steps_per_s)
+
+    def summary(self, step: int, comm: Communicator, earlier: dict[str, Any]) -> dict[str, Any]:
+        """Return the content of summary.json. earlier: the summary of the start before, which stands if no step was left."""
+        if not self._steps and earlier.get("steps") == step and isinstance(earlier.get("metrics"), dict):
+            return earlier | {"metrics": earlier["metrics"] | self.latest}
+        return {
+            "ranks": comm.size,
+            "versions": {"hpcai": __version__, "python": platform.python_version(), "numpy": np.__version__},
+            "mpi": comm.transport.describe(),
+            "steps": step,
+            "metrics": self.latest,
+            "step_ms": 1e3 * self._steps_s / max(self._steps, 1),
+            "wall_s": perf_counter() - self._started,
+            "format": journal.FORMAT,
+        }
+
+    def _steps_per_s(self) -> float:
+        return self._steps / max(self._steps_s, 1e-9)
+
+
+def read_summary(path: Path) -> dict[str, Any]:
+    """Return the content of a summary.json; empty if there is none that can be read."""
+    try:
+        summary = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError, RecursionError):
+        return {}
+    return summary if isinstance(summary, dict) else {}
+
+
+def write_summary(path: Path, summary: dict[str, Any]) -> None:
+    """Write summary.json atomically, by renaming a temporary file."""
+    temporary = path.with_name(f".{path.name}.writing")
+    temporary.write_text(strict_json.dumps(summary, indent=1) + "\n", encoding="utf-8")
+    temporary.replace(path)

@@ -1,0 +1,1 @@
+"""The state that a program gives to `Run.track`."""

@@ -1,0 +1,82 @@
+"""What a checkpoint of training holds: the replica's arrays, and what the manifest says about the run."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from hpcai.checkpoint.contents import FlatLayout, Manifest
+from hpcai.run.state import Capture
+from hpcai.train.checkpoints import identity
+from hpcai.train.history import Progress
+from hpcai.train.options import own_name, remarks
+from hpcai.train.options.options import Options
+from hpcai.train.private import ledger
+from hpcai.train.replica import Replica
+from hpcai.train.reporting import provenance
+from hpcai.train.state import arrays
+
+T = TypeVar("T")
+
+
+class ReplicaState:
+    """The RunState of training. Before the arrays change after a capture, call `replica.snapshot.wait_before_change`."""
+
+    def __init__(self, options: Options, replica: Replica, progress: Progress):
+        self._options = options
+        self._replica = replica
+        self._progress = progress
+        self._layouts: list[FlatLayout] = []
+
+    def capture(self, step: int) -> Capture:
+        """Return this rank's part of a checkpoint. Collective."""
+        replica = self._replica
+        world = replica.mesh.world
+        if not self._layouts:
+            self._layouts = self._of_each_layout(arrays.flat_layout(replica))
+        meta = _meta(self._options, replica, self._progress, world.rank)
+        meta["mesh"] = replica.mesh.sizes._asdict()
+        meta["ranks"] = world.size
+        meta["counters"] = self._of_each_layout(arrays.counters(replica))
+        if replica.role.servers:
+            meta["servers"] = replica.role.servers
+        return Capture(
+            Manifest("training", step, meta, self._layouts),
+            arrays.runs(replica),
+            arrays.layout_index(replica),
+            sparse=any(entry.name == "pruned" and entry.counter for entry in replica.persistent()),
+            copier=replica.snapshot,
+        )
+
+    def _of_each_layout(self, value: T) -> list[T]:
+        """Return on rank 0 the value of each layout's first rank, and on other ranks their own value. Collective."""
+        mesh = self._replica.mesh
+        if mesh.dp.size == mesh.world.size:
+            return [value]
+        numbered = mesh.world.gather_object((arrays.layout_index(self._replica), value) if mesh.dp.rank == 0 else None)
+        if numbered is None:
+            return [value]
+        by_index = dict(pair for pair in numbered if pair is not None)
+        return [by_index[index] for index in sorted(by_index)]
+
+
+def _meta(options: Options, replica: Replica, progress: Progress, rank: int) -> dict[str, Any]:
+    """Return what a checkpoint's manifest says about the run."""
+    meta: dict[str, Any] = {"identity": identity.of(options, replica), "progress": progress.fields()}
+    meta |= {"compress": options.compress, "cut": replica.cut, "options": remarks.recorded(options)}
+    meta["data"] = identity.data_of(replica)
+    if time := (replica.contents or {}).get(identity.TEMPLATE_TIME):
+        meta[identity.TEMPLATE_TIME] = time
+    meta["buckets"] = {"bytes": replica.bucket_bytes, "layout": str(replica.mesh.world.layout)}
+    named = arrays.named_counters(replica)
+    meta |= {"loss_scale": named.pop("loss_scale", None), "strategy": named}
+    if options.keep_best is not None:
+        meta["keeps_best"] = True
+    if replica.base is not None:
+        meta["base"] = replica.base.places
+    if replica.encoding is not None:
+        meta["encoding"] = replica.encoding
+    meta["inputs"] = replica.inputs | {"own_model": own_name.is_own(options.model or "")}
+    if rank == 0:  # rank 0 writes the manifest
+        meta |= {"provenance": provenance.for_options(options), "parents": progress.parents}
+        meta |= {} if progress.privacy is None else {"privacy": ledger.statement(progress.privacy)}
+    return meta

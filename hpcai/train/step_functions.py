@@ -1,0 +1,65 @@
+"""The ways to make a step. Each is a function of the `Training`, and a run uses one of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from time import perf_counter
+
+from hpcai.errors import DataError
+from hpcai.train import guard
+from hpcai.train.private import budget
+from hpcai.train.step import Decide, train_step
+from hpcai.train.training import RunTrainer, Training, batch_of
+
+
+def choose(training: Training) -> Callable[[Training], None]:
+    """Return the step function of this training."""
+    if training.options.private:
+        return budget.make_step
+    if training.options.guard:
+        return guarded_step
+    if training.queued is not None:
+        return queued_step
+    return plain_step
+
+
+def plain_step(training: Training, decide: Decide | None = None) -> None:
+    """Make one step on this rank's samples of the next global batch, or let the strategy make its steps up to a sync point."""
+    replica = training.replica
+    step = training.progress.step
+    if replica.strategy.run(replica.state, RunTrainer(training, replica)):
+        return
+    before = perf_counter()
+    x, target, samples = batch_of(training.placed, training.options, replica, step, training.sample_buffer)
+    training.taken_s = perf_counter() - before
+    if training.options.elastic != "never":
+        replica.undo.save(step, replica.persistent())
+    with training.reporter.waiting.timing_step():
+        report = train_step(replica, x, target, samples, step, training.schedule(step), decide)
+    training.completed(report)
+
+
+def guarded_step(training: Training) -> None:
+    """Make one step with the checks of --guard."""
+    plain_step(training, partial(guard.decide, training))
+
+
+def queued_step(training: Training) -> None:
+    """Queue a step on the GPU, and report the step before."""
+    step = training.progress.step
+    queued = training.queued
+    batches = training.batches
+    assert queued is not None
+    assert batches is not None
+
+    def prefetch() -> None:
+        # Loaders and users' objects may call a communicator, which the other thread is using now.
+        if training.dataset.samples is None and not training.is_due(step + 1):
+            batches.prefetch(step + 1)
+
+    try:
+        training.summed_votes = queued.queue(batches.get(step), training.schedule(step), prefetch)
+    except (DataError, MemoryError):
+        queued.settle_alone()
+        raise
