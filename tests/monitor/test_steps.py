@@ -206,9 +206,11 @@ def test_ranks_keep_the_last_steps_until_they_are_the_first(tmp_path, monkeypatc
     threads.run(2, program)
     assert steps(tmp_path / "run" / "metrics.jsonl") == []
     first, second = reporters[0], reporters[1]
-    first.metrics._waiting.clear()
-    first.close()
-    threads.run(1, lambda comm: second.switch_ranks(comm, second.replica, second.progress))
+    first.run.events._metrics._records.clear()
+    first.run.events.close()
+    second.run.switch_to(threads.alone(), 3)
+    second.switch_ranks(second.replica, second.progress)
     assert steps(tmp_path / "run" / "metrics.jsonl") == [1, 2, 3]
     assert len(second.reports) == 3
-    second.close()
+    second.run.events.close()
+    second.run.locks.close()

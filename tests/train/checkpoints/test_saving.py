@@ -169,7 +169,7 @@ def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path,
         saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
         saver.close()
         before = comm.on_root(lambda: len(written))
-        saver = saver.for_new_group(replica, comm)
+        saver = saver.for_new_group(comm)
         saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
         saver.close()
         assert comm.on_root(lambda: len(written)) == before
@@ -231,7 +231,7 @@ def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
         saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
         was, other = weakref.ref(saver), new_replica(chosen, load(chosen, comm), comm)
         gone = weakref.ref(replica)
-        saver, replica = saver.for_new_group(other, comm), other
+        saver, replica = saver.for_new_group(comm), other
         gc.collect()
         assert (was(), gone()) == (None, None)
         Slow.go.set()

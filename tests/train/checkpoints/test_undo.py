@@ -108,7 +108,7 @@ def test_an_early_refusal_moves_nothing(tmp_path, capsys, options, message):
     assert "moved" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name, error", [("finish", DataError("late")), ("train_step", NonFiniteError("NaN"))])
+@pytest.mark.parametrize("name, error", [("finish", DataError("late")), ("_step", NonFiniteError("NaN"))])
 def test_a_run_that_fails_keeps_its_files(earlier, tmp_path, monkeypatch, name, error):
     folder = shutil.copytree(earlier, tmp_path / "run")
     monkeypatch.setattr(loop, name, raising(error))
