@@ -75,7 +75,7 @@ class Table(SphinxDirective):
 
 
 class OptionsTable(Table):
-    """The options of a group, or of all: from the dataclass that also makes --help."""
+    """The options of a group, or of all: from the dataclass that also makes --help-all."""
 
     name_in_page = "options"
     optional_arguments = 1

@@ -155,10 +155,10 @@ def argument(reader: Reader) -> Reader:
     return read
 
 
-def usage_error(prog: str, message: str) -> UsageError:
-    """Return a UsageError whose message is one printable line."""
+def usage_error(prog: str, message: str, help_flag: str = "--help") -> UsageError:
+    """Return a UsageError whose message is one printable line. help_flag: the flag that lists all options."""
     printable = "".join(character if character.isprintable() else " " for character in message)
-    return UsageError(f"{' '.join(printable.split())[:LONGEST_MESSAGE]} (python -m {prog} --help lists the options)")
+    return UsageError(f"{' '.join(printable.split())[:LONGEST_MESSAGE]} (python -m {prog} {help_flag} lists the options)")
 
 
 def shown_all(words: Sequence[str]) -> str:

@@ -19,7 +19,7 @@ from hpcai.core.arguments import Parser, local_path
 from hpcai.inference.metrics import format_regression
 from hpcai.shrink.methods import METHODS, OPTIONS
 from hpcai.shrink.smaller import Stage, smaller
-from hpcai.train.options.parser import help_suffix
+from hpcai.train.options.help import help_suffix
 
 PROGRAM = "hpcai.shrink"
 

@@ -94,7 +94,7 @@ def _given(command: Sequence[str]) -> dict[str, Any]:
     from hpcai.train.options import parser
     from hpcai.train.options.options import Options
 
-    return {} if parser.only_prints(words) else parser.collect(Options, "", words, given)[0]
+    return {} if parser.only_prints(words) else parser.collect(Options, words, given)[0]
 
 
 def device_flags(device: str | None, reservation: Reservation) -> list[str]:

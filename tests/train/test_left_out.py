@@ -1,4 +1,4 @@
-"""An option that is left out is what --help says, and one that is 0 is not taken for one that is left out.
+"""An option that is left out is what --help-all says, and one that is 0 is not taken for one that is left out.
 
 The values are written down here as the documentation has them, so that a default cannot change unnoticed.
 """
@@ -36,7 +36,7 @@ LEFT_OUT = {
     "lora": (MLP | {"weights": "begin", "lora_rank": 2}, {"lora_alpha": 4.0}),
     "teacher": (MLP | {"teacher": "begin"}, {"temperature": 4.0, "teacher_weight": 0.9}),
 }
-"""Options, and what others are that are not given, by --help."""
+"""Options, and what others are that are not given, by --help-all."""
 
 NOTHING = {
     "momentum": (MLP | {"lr": 0.02, "momentum": 0.0}, {"optimizer": "sgd", "momentum": None}),

@@ -45,11 +45,13 @@ from hpcai.train.options.readers import (
 )
 
 
-def option(group: str, default: Any, text: str, reader: Reader | None = None) -> Any:
-    """Declare a field with its group in --help and its help text. reader: needed if the type alone does not give the bounds or
-    form.
+def option(group: str, default: Any, text: str, reader: Reader | None = None, value: str | None = None) -> Any:
+    """Declare a field with its group in --help-all and its help text.
+
+    reader: needed if the type alone does not give the bounds or form.
+    value: the name of the value in the help, as in --lr RATE. Default: the choices, or N for an integer.
     """
-    return dataclasses.field(default=default, metadata={"help": text, "reader": reader, "group": group})
+    return dataclasses.field(default=default, metadata={"help": text, "reader": reader, "group": group, "value": value})
 
 
 def _models(name: str) -> str:
@@ -78,7 +80,7 @@ GROUPS = {
     "checkpoints": "how a run is saved and resumed",
     "failures": "what a run does when ranks fail, stall or compute wrongly",
 }
-"""The groups of --help, with a description of each."""
+"""The groups of --help-all, with a description of each."""
 
 RENAMED = {
     "run": "run_dir",
@@ -152,17 +154,26 @@ class Options:
         "digits",
         f"the data set: {', '.join(SOURCES)}, or package.module:function that returns a data set; a file's suffix may "
         "stand for its kind",
+        value="NAME|PATH",
     )
     data_dir: str | None = _data(
-        None, "folder that holds data files (default: $HPCAI_DATA if it is a folder, else /usr/share/datasets)", path
+        None,
+        "folder that holds data files (default: $HPCAI_DATA if it is a folder, else /usr/share/datasets)",
+        path,
+        value="FOLDER",
     )
-    label_column: str | None = _data(None, "tables: the column to predict, or several regression targets as A,B,...")
+    label_column: str | None = _data(
+        None, "tables: the column to predict, or several regression targets as A,B,...", value="NAME"
+    )
     columns: tuple[tuple[str, str], ...] = _data(
-        (), "tables: how to read columns, as in zip=category,when=date,id=ignore (default: guessed from the cells)", column_kinds
+        (),
+        "tables: how to read columns, as in zip=category,when=date,id=ignore (default: guessed from the cells)",
+        column_kinds,
+        value="NAME=KIND,...",
     )
-    ignore_columns: tuple[str, ...] = _data((), "tables: columns to ignore, as A,B,...", column_names)
+    ignore_columns: tuple[str, ...] = _data((), "tables: columns to ignore, as A,B,...", column_names, value="NAME,...")
     categorical_columns: tuple[str, ...] = _data(
-        (), "tables: columns to treat as categories and encode one-hot, as A,B,...", column_names
+        (), "tables: columns to treat as categories and encode one-hot, as A,B,...", column_names, value="NAME,..."
     )
     impute: Literal["mean"] | None = _data(
         None,
@@ -174,47 +185,59 @@ class Options:
         "tables: cells that stand for a missing value besides empty ones, NA, ? and the like, as in --missing-values=-200,-; "
         "with '' texts such as NA are names",
         cell_values,
+        value="CELL,...",
     )
-    decimal: Literal[".", ","] | None = _data(None, "tables: the decimal mark (default: guessed from the cells)")
-    encoding: str | None = _data(None, "tables: the character encoding of a text (default: UTF-8, else Windows-1252)")
+    decimal: Literal[".", ","] | None = _data(None, "tables: the decimal mark (default: guessed from the cells)", value="MARK")
+    encoding: str | None = _data(
+        None, "tables: the character encoding of a text (default: UTF-8, else Windows-1252)", value="NAME"
+    )
     no_header: bool = _data(False, "tables: the first row is data; the columns are called column1, column2 and so on")
-    group_column: str | None = _data(None, "tables: keep the rows of each group, such as a patient, on one side of the split")
-    time_column: str | None = _data(None, "tables: test and validate on the latest rows by this column of dates or numbers")
-    weight_column: str | None = _data(None, "tables: the column with each row's weight in the training loss")
+    group_column: str | None = _data(
+        None, "tables: keep the rows of each group, such as a patient, on one side of the split", value="NAME"
+    )
+    time_column: str | None = _data(
+        None, "tables: test and validate on the latest rows by this column of dates or numbers", value="NAME"
+    )
+    weight_column: str | None = _data(None, "tables: the column with each row's weight in the training loss", value="NAME")
     auto_options: tuple[str, ...] | None = _data(
         None,
         f"the options that get other defaults, or '' for none (default: those that are not given, of {', '.join(SMALL_TABLE)} "
         f"for a table of at most {SMALL_TABLE_ROWS:,} rows, and of {', '.join(FINE_TUNING)} for fine-tuning a language model)",
         names,
+        value="OPTION,...",
     )
     task: Literal["classification", "regression"] | None = _data(
         None,
         f"{', '.join(kinds(names_with_option('task')))}: whether the labels are classes or regression targets (default: "
         "classification if the labels are text or a few distinct integers)",
     )
-    hash_bits: int = _data(20, "tables with --model logistic or fm: hash numbers and categories into 2**X features", whole(1, 30))
+    hash_bits: int = _data(20, "tables with --model logistic or fm: hash numbers and categories into 2**N features", whole(1, 30))
     tokenizer: str | None = _data(
         None,
         "text: train on tokens instead of bytes; a tokenizer.json, or a folder that has one and perhaps a "
         "chat_template.jinja (default: the tokenizer of "
         "--weights, if any)",
         path,
+        value="PATH",
     )
     validation: float | None = _data(
         None,
         "fraction of the training samples to hold out for validation: the same fraction of each class, or the end of a text",
         number(above=0, below=1),
+        value="FRACTION",
     )
     augment: tuple[str, ...] = _data(
         (),
         "images: change each training sample at random, in this order; "
         + "; ".join(f"{name.partition(':')[0]}: {row.about}" for name, row in AUGMENTATIONS.items()),
         augmentations,
+        value="NAME,...",
     )
     data_memory: str | None = _data(
         None,
         "data-files, token-files: the memory that each rank may use for samples, as in 2GB (default: its share of half of its "
         "node's free memory)",
+        value="SIZE",
     )
     skip_broken: bool = _data(False, "data-files, token-files: read all samples once at the start, and leave out the broken ones")
     batch: int = _data(128, "global batch size: samples per step, summed over all ranks", whole(1))
@@ -226,29 +249,38 @@ class Options:
         "your own function may take the data set as its argument (default: gpt for text, logistic for "
         f"{' or '.join(kinds(names_with_form('sparse')))}, else mlp)",
         choice_or_own(*MODELS),
+        value="NAME",
     )
     weights: str | None = _model(
         None,
         "start a new run from the parameters of this checkpoint (a path or URL), folder of transformers or model on the hub, as "
         "for fine-tuning; a language model gives the run its shape",
         path,
+        value="PATH|NAME",
     )
     teacher: str | None = _model(
         None,
         "distillation: also learn from the probabilities of this checkpoint's model (a path or URL), which may be larger",
         path,
+        value="PATH",
     )
     temperature: float = _model(
         4.0,
         "with --teacher: softmax temperature, by which all scores are divided; higher values stress unlikely classes",
         number(above=0, most=1000),
+        value="T",
     )
     teacher_weight: float = _model(
-        0.9, "with --teacher: weight of the teacher's term in the loss; the labels get the rest", number(least=0, most=1)
+        0.9,
+        "with --teacher: weight of the teacher's term in the loss; the labels get the rest",
+        number(least=0, most=1),
+        value="WEIGHT",
     )
-    hidden: tuple[int, ...] = _model((512, 256), f"{_models('hidden')}: widths of the hidden layers, as N,N,...", widths)
+    hidden: tuple[int, ...] = _model(
+        (512, 256), f"{_models('hidden')}: widths of the hidden layers, as N,N,...", widths, value="N,..."
+    )
     channels: tuple[int, ...] = _model(
-        (32, 64), f"{_models('channels')}: output channels of the convolutions or stages, as N,N,...", widths
+        (32, 64), f"{_models('channels')}: output channels of the convolutions or stages, as N,N,...", widths, value="N,..."
     )
     blocks: int = _model(1, f"{_models('blocks')}: residual blocks in each stage", whole(1, 100))
     image_channels: Literal["last", "first"] | None = _model(
@@ -283,8 +315,11 @@ class Options:
         f"{_models('architecture')}: further settings as a JSON object, such as rotary positions and windows; with --weights "
         "the other settings stay",
         text,
+        value="JSON",
     )
-    dropout: float = _model(0.0, f"{_models('dropout')}: dropout rate after each residual branch", number(least=0, below=1))
+    dropout: float = _model(
+        0.0, f"{_models('dropout')}: dropout rate after each residual branch", number(least=0, below=1), value="RATE"
+    )
     sample_bytes: int = _model(
         0, "gpt, llama: generate this many tokens of text after training (bytes without --tokenizer)", whole(0, 1 << 30)
     )
@@ -294,6 +329,7 @@ class Options:
         "weights of the classes in the loss; balanced gives a class samples / (classes * samples of the class), NAME=W names "
         "labels as in the data (other labels get 1), W,W,... follows the order of the labels",
         class_weights,
+        value="WEIGHTS",
     )
     seed: int = _model(0, "seed of the initial parameters and of the order of samples", whole(0, 2**64 - 1))
 
@@ -304,22 +340,31 @@ class Options:
         whole(1, 1 << 16),
     )
     lora_alpha: float | None = _lora(
-        None, "the trained term is scaled by X / --lora-rank (default: 2 x --lora-rank)", number(above=0, most=MAX_F32)
+        None,
+        "the trained term is scaled by ALPHA / --lora-rank (default: 2 x --lora-rank)",
+        number(above=0, most=MAX_F32),
+        value="ALPHA",
     )
     lora_targets: tuple[str, ...] = _lora(
-        (), "layers that get an adapter, as in qkv,out or block1/*; * is a wildcard (default: all linear layers)", names
+        (),
+        "layers that get an adapter, as in qkv,out or block1/*; * is a wildcard (default: all linear layers)",
+        names,
+        value="LAYER,...",
     )
 
     # optimizer
-    optimizer: str = _optimizer("adam", "the optimizer", choice_or_own(*OPTIMIZERS))
+    optimizer: str = _optimizer("adam", "the optimizer", choice_or_own(*OPTIMIZERS), value="NAME")
     lr: float | None = _optimizer(
         None,
         f"learning rate (default: {defaults(OPTIMIZERS, 'lr')}; your own optimizer {OWN_LR})",
         number(above=0, most=MAX_F32),
+        value="RATE",
     )
-    momentum: float | None = _optimizer(None, f"momentum (default: {defaults(OPTIMIZERS, 'momentum')})", number(least=0, below=1))
+    momentum: float | None = _optimizer(
+        None, f"momentum (default: {defaults(OPTIMIZERS, 'momentum')})", number(least=0, below=1), value="FACTOR"
+    )
     weight_decay: float | None = _optimizer(
-        None, f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})", number(least=0, most=MAX_F32)
+        None, f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})", number(least=0, most=MAX_F32), value="FACTOR"
     )
     find_lr: bool = _optimizer(
         False,
@@ -328,8 +373,10 @@ class Options:
     )
     lr_schedule: Literal["constant", "cosine", "step"] = _optimizer("constant", "learning-rate schedule")
     lr_warmup_steps: int = _optimizer(0, "steps over which the learning rate rises linearly at the start")
-    lr_decay_steps: int = _optimizer(1000, "with --lr-schedule step: multiply the learning rate by 0.1 every X steps", whole(1))
-    clip_norm: float = _optimizer(0.0, "clip the gradient to this global norm (0: no clipping)", number(least=0, most=MAX_F32))
+    lr_decay_steps: int = _optimizer(1000, "with --lr-schedule step: multiply the learning rate by 0.1 every N steps", whole(1))
+    clip_norm: float = _optimizer(
+        0.0, "clip the gradient to this global norm (0: no clipping)", number(least=0, most=MAX_F32), value="NORM"
+    )
 
     # pruning
     prune: float | str | None = _pruning(
@@ -337,25 +384,27 @@ class Options:
         "set this fraction of the weights to 0 during training, the smallest first; 2:4 keeps 2 of every 4 input weights of an "
         "output; keep only preserves the zeros of the checkpoint of --weights or --resume",
         prune_target,
+        value="FRACTION|N:M|keep",
     )
     prune_importance: Literal["magnitude", "movement"] = _pruning(
         "magnitude",
         "which weights to prune: the smallest (magnitude), or those that gradients have pushed furthest towards 0 (movement)",
     )
-    prune_begin: int = _pruning(0, "step at which pruning begins")
+    prune_begin: int = _pruning(0, "step at which pruning begins", value="STEP")
     prune_end: int | None = _pruning(
         None,
         "step at which the full sparsity is reached (default: halfway between --prune-begin and the end of the run)",
         whole(0),
+        value="STEP",
     )
     prune_every: int | None = _pruning(
-        None, "prune every X steps (default: a twentieth of the steps from --prune-begin to --prune-end)", whole(1)
+        None, "prune every N steps (default: a twentieth of the steps from --prune-begin to --prune-end)", whole(1)
     )
     prune_ranking: Literal["global", "layer"] = _pruning(
         "global", "rank the weights of all arrays together (global), or within each array (layer)"
     )
     prune_arrays: tuple[str, ...] = _pruning(
-        (), "arrays to prune, as A,B,...; * is a wildcard (default: all matrices except embeddings)", names
+        (), "arrays to prune, as A,B,...; * is a wildcard (default: all matrices except embeddings)", names, value="ARRAY,..."
     )
 
     # quantisation
@@ -371,6 +420,7 @@ class Options:
         "train with DP-SGD, as in epsilon=8,delta=1e-5; clip is the limit of each sample's gradient norm (default: 1); options "
         "that are not known to keep the guarantee are refused (needs dp-accounting)",
         privacy,
+        value="NAME=VALUE,...",
     )
 
     # length
@@ -389,6 +439,7 @@ class Options:
         "ranks on the data-, tensor- and pipeline-parallel axes, as dp=N,tp=N,pp=N; the first missing axis takes the remaining "
         "ranks (default: all ranks are dp)",
         optional_text,
+        value="dp=N,tp=N,pp=N",
     )
     micro_batches: int = _parallelism(
         1, "split a rank's batch into this many micro-batches, for pipelining or gradient accumulation", whole(1, 4096)
@@ -406,6 +457,7 @@ class Options:
         0,
         "ZeRO stage, which shards among data-parallel ranks: 1 the optimizer state, 2 also gradients, 3 also parameters",
         whole(0, 3),
+        value="STAGE",
     )
     recompute: bool = _parallelism(
         False, "activation checkpointing: recompute activations during backward instead of storing them"
@@ -433,16 +485,20 @@ class Options:
         "reduce gradients in buckets of about this many bytes (default: 1 to 25 MiB between nodes, by their number and the tuned "
         "network; 25 MiB where nothing can overlap)",
         whole(1),
+        value="BYTES",
     )
     allreduce_algorithm: str = _parallelism(
         "auto",
         "the all-reduce algorithm; auto uses shared memory on one node, else a cost model chooses; mpi is the MPI library's "
         "MPI_Allreduce; nccl is NVIDIA's library",
         choice("auto", "node", *ALGORITHMS, "nccl"),
+        value="NAME",
     )
 
     # strategy
-    strategy: str = _strategy("sync", f"when and how data-parallel ranks synchronise: {', '.join(strategies.CHOICES)}")
+    strategy: str = _strategy(
+        "sync", f"when and how data-parallel ranks synchronise: {', '.join(strategies.CHOICES)}", value="NAME"
+    )
     strategy_warmup_steps: int = _strategy(
         0, "local, diloco, gossip: synchronous steps at the start, before the replicas diverge"
     )
@@ -457,23 +513,27 @@ class Options:
         "with --delay: weight of a replica's own parameters when a delayed result is applied "
         f"(default: {defaults(strategies.STRATEGIES, 'alpha')})",
         number(least=0, below=1),
+        value="WEIGHT",
     )
     outer_lr: float | None = _strategy(
         None,
         f"diloco: learning rate of the outer optimizer (default: {_DILOCO['outer_lr']})",
         number(above=0, most=MAX_F32),
+        value="RATE",
     )
     outer_momentum: float | None = _strategy(
         None,
         f"diloco: Nesterov momentum of the outer optimizer (default: {_DILOCO['outer_momentum']})",
         number(least=0, below=1),
+        value="FACTOR",
     )
-    global_every: int = _strategy(0, "gossip: average all replicas every X steps (0: never)")
+    global_every: int = _strategy(0, "gossip: average all replicas every N steps (0: never)")
     gossip_rate: float | None = _strategy(
         None,
         "gossip with --compress: fraction of the distance to its neighbours that a replica moves in a step (default: 1; 2R for "
         "topk:R; R/2 for randomk:R)",
         number(above=0, most=1),
+        value="FRACTION",
     )
     pulls: Literal["exact", "bf16"] = _strategy(
         "exact", "ps:async, ps:ssp: send parameters to workers on other nodes unchanged (exact), or rounded to 16 bits (bf16)"
@@ -487,12 +547,14 @@ class Options:
         "none",
         f"gradient compression: {', '.join(CHOICES)}, auto (the codec predicted to be fastest), or your own codec as "
         "file.py:function or package.module:function",
+        value="CODEC",
     )
     compress_layers: tuple[tuple[str, str], ...] = _compression(
         (),
         "exceptions to --compress for some arrays, as in linear1.*=none,conv*=int4; an array takes the first pattern that "
         "matches",
         patterns,
+        value="PATTERN=CODEC,...",
     )
     compress_warmup_steps: int = _compression(0, "uncompressed steps at the start")
     compress_smallest: int = _compression(
@@ -506,25 +568,30 @@ class Options:
     )
 
     # output
-    run_dir: str | None = _output(None, "folder for all files of the run (default: runs/DATA-MODEL)", path)
+    run_dir: str | None = _output(None, "folder for all files of the run (default: runs/DATA-MODEL)", path, value="FOLDER")
     dry_run: bool = _output(
         False,
         "print the model, its memory and the time of a step, and write nothing; makes no step if the memory would not suffice",
     )
     metrics_file: str | None = _output(
-        None, "file that gets a JSON line for each step (default: metrics.jsonl in the run's folder)", path
+        None, "file that gets a JSON line for each step (default: metrics.jsonl in the run's folder)", path, value="FILE"
     )
-    metrics_textfile: str | None = _output(None, "file of Prometheus metrics, for node_exporter's textfile collector", textfile)
+    metrics_textfile: str | None = _output(
+        None, "file of Prometheus metrics, for node_exporter's textfile collector", textfile, value="FILE"
+    )
     metrics_port: str | None = _output(
-        None, "serve Prometheus metrics from rank 0: PORT on 127.0.0.1, or HOST:PORT (port 0: any free port)", address
+        None,
+        "serve Prometheus metrics from rank 0: PORT on 127.0.0.1, or HOST:PORT (port 0: any free port)",
+        address,
+        value="PORT|HOST:PORT",
     )
     tensorboard: bool = _output(False, "write TensorBoard event files into the run's folder (needs tensorboardX)")
     carbon_intensity: float | None = _output(
-        None, "grams of CO2 per kWh of your electricity, to add emissions to the summary's energy", number(least=0)
+        None, "grams of CO2 per kWh of your electricity, to add emissions to the summary's energy", number(least=0), value="GRAMS"
     )
     plot: bool = _output(False, "plot the loss to loss.png in the run's folder (needs matplotlib)")
     trace_file: str | None = _output(
-        None, "write the last step's timeline to this file, in Chrome's trace format; --plot adds a picture", path
+        None, "write the last step's timeline to this file, in Chrome's trace format; --plot adds a picture", path, value="FILE"
     )
 
     # checkpoints
@@ -532,21 +599,26 @@ class Options:
         "never",
         "continue a run: never, auto (from the newest complete checkpoint, if there is one), or a checkpoint's path or URL",
         resume_source,
+        value="never|auto|PATH",
     )
     checkpoint_steps: int = _checkpoints(
-        500, "write a checkpoint every X steps and after each epoch (0: only at the end of the run)"
+        500, "write a checkpoint every N steps and after each epoch (0: only at the end of the run)"
     )
     checkpoint_dir: str | None = _checkpoints(
-        None, "folder or URL for checkpoints, as in s3://bucket/run (default: checkpoints in the run's folder)", path
+        None,
+        "folder or URL for checkpoints, as in s3://bucket/run (default: checkpoints in the run's folder)",
+        path,
+        value="FOLDER|URL",
     )
     keep_best: Literal["validation_loss", "validation_accuracy", "test_loss", "test_accuracy", "loss"] | None = _checkpoints(
-        None, "also keep the checkpoint of the epoch with the best value of this metric"
+        None, "also keep the checkpoint of the epoch with the best value of this metric", value="METRIC"
     )
     keep_checkpoints: int = _checkpoints(2, "how many of the newest checkpoints to keep", whole(1))
     signals: tuple[str, ...] = _checkpoints(
         ("USR1", "TERM"),
         "signals on which all ranks write a checkpoint and exit with code 85",
         signal_names,
+        value="SIGNAL,...",
     )
 
     # failures
@@ -556,7 +628,7 @@ class Options:
         "--with-ft ulfm",
     )
     spare_ranks: int = _failures(
-        0, "with --elastic: the highest X ranks wait to replace failed ranks; at least two ranks must train"
+        0, "with --elastic: the highest N ranks wait to replace failed ranks; at least two ranks must train"
     )
     redundancy: int | None = _failures(
         None,
@@ -568,25 +640,29 @@ class Options:
         None,
         "seconds that ranks wait for a missing rank before they report what that rank is doing and end the job (default: 300)",
         number(above=0, most=environment.MAX_TIMEOUT_S, what="seconds"),
+        value="SECONDS",
     )
     guard: bool = _failures(
         False,
         "find ranks that compute, store or send wrong bits: replay some steps on a neighbour rank, and compare gradients, "
         "payloads, parameters and optimizer state",
     )
-    guard_every: int = _failures(500, "with --guard: check every X-th step, and the step before each checkpoint", whole(1))
+    guard_every: int = _failures(500, "with --guard: check every N-th step, and the step before each checkpoint", whole(1))
     guard_action: Literal["stop", "drop"] = _failures(
         "stop",
         "with --guard: after a fault, end with exit code 85 and name the rank's host (stop), or go on without the rank's share "
         "of the batch (drop)",
     )
     robust: str | None = _failures(
-        None, f"combine the ranks' gradients by a rule that tolerates some wrong ones: {', '.join(RULES)} (default: their mean)"
+        None,
+        f"combine the ranks' gradients by a rule that tolerates some wrong ones: {', '.join(RULES)} (default: their mean)",
+        value="RULE",
     )
     robust_momentum: float = _failures(
         0.0,
         "with --robust: each rank contributes a running mean of its gradients, with this weight of the past",
         number(least=0, below=1),
+        value="FACTOR",
     )
 
     def __getattr__(self, name: str) -> Any:

@@ -11,37 +11,29 @@ import json
 import os
 import sys
 import typing
-from argparse import SUPPRESS
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
 
 from hpcai.core import environment
-from hpcai.core.arguments import Parser, usage_error
+from hpcai.core.arguments import usage_error
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.data import sources
 from hpcai.errors import UsageError
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.strategies import named as strategies
 from hpcai.train.options import compatibility, inherited, own_name, readers
-from hpcai.train.options.options import FINE_TUNING, GROUPS, OWN_LR, RENAMED, SMALL_TABLE, Options, flag
+from hpcai.train.options.options import FINE_TUNING, OWN_LR, RENAMED, SMALL_TABLE, Options, flag
 from hpcai.train.options.readers import Reader
-
-_DESCRIPTION = """Train a model on all ranks that the launcher started; by default synchronously and data-parallel:
-
-  mpirun -n 4 python -m hpcai.train --data fashion-mnist --model cnn --epochs 5
-
-Every option can also be set in a YAML file (--config FILE) or in a variable HPCAI_OPTION (HPCAI_LR=0.1, HPCAI_DATA_DIR).
-Flags win over variables, and variables over files. $HPCAI_DATA is a data set, like --data, or a folder, like HPCAI_DATA_DIR."""
 
 
 def parse(arguments: Sequence[str]) -> Options:
     """Return the checked options from flags, variables and files, with the defaults that depend on other options filled in.
 
-    Raises: UsageError, one line. `--help` and `--print_config` print and raise SystemExit(0).
+    Raises: UsageError, one line. `--help`, `--help-all` and `--print_config` print and raise SystemExit(0).
     """
-    values, print_only = collect(Options, _DESCRIPTION, arguments, _variables())
+    values, print_only = collect(Options, arguments, _variables())
     options = Options(**values)
     if print_only:
         print("\n".join(f"{name}: {json.dumps(value)}" for name, value in dataclasses.asdict(options).items()))
@@ -56,9 +48,10 @@ def from_values(values: dict[str, Any]) -> Options:
 
 
 def only_prints(arguments: Sequence[str]) -> bool:
-    """Return whether the arguments ask only for text (--help, --print_config), not for training."""
+    """Return whether the arguments ask only for text (--help, --help-all, --print_config), not for training."""
     return any(
-        argument in ("-h", "--help") or argument.startswith(("--print_config", "--print-config")) for argument in arguments
+        argument in ("-h", "--help", "--help-all") or argument.startswith(("--print_config", "--print-config"))
+        for argument in arguments
     )
 
 
@@ -117,13 +110,15 @@ def _default_lr(optimizer: str) -> float:
     return OWN_LR if row is None else float(row.options["lr"])
 
 
-def collect(kind: type, description: str, arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
+def collect(kind: type, arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:
     """Return the values of the given options by name, and whether to print them only (--print_config).
 
     kind: the dataclass whose fields are the options. variables: values of environment variables by option name.
     Raises: UsageError, one line; SystemExit for --help.
     """
-    flags = vars(_parser(kind, description).parse_args(list(arguments)))
+    from hpcai.train.options.help import Flags  # here, since only rank 0 parses
+
+    flags = vars(Flags(readers_of(kind)).parse_args(list(arguments)))
     print_only, files = flags.pop("print_config"), flags.pop("config")
     flags = _by_new_names(flags, flag)
     if empty := [name for name, value in variables.items() if not value]:
@@ -179,25 +174,6 @@ def variable(name: str) -> str:
     return f"HPCAI_{name.upper()}"
 
 
-def _parser(kind: type, description: str) -> Parser:
-    """Return a parser that leaves all values as text. Readers read values from any source in the same way."""
-    parser = Parser("hpcai.train", description)
-    parser.usage = "mpirun -n RANKS python -m hpcai.train [--OPTION VALUE ...]"
-    groups = {name: parser.add_argument_group(name, about) for name, about in GROUPS.items()}
-    for field in dataclasses.fields(kind):
-        reader = readers_of(kind)[field.name]
-        switch: dict[str, Any] = {"nargs": "?", "const": "true"} if reader is readers.boolean else {}
-        help_text = f"{field.metadata['help']}{help_suffix(reader, field.default)}".replace("%", "%%")
-        group = groups[field.metadata["group"]]
-        group.add_argument(flag(field.name), dest=field.name, metavar="X", default=SUPPRESS, help=help_text, **switch)
-    for old in RENAMED:
-        parser.add_argument(flag(old), dest=old, default=SUPPRESS, help=SUPPRESS)
-    parser.add_encrypt()
-    parser.add_argument("--config", action="append", metavar="FILE", help="YAML file of options; if repeated, later files win")
-    parser.add_argument("--print_config", "--print-config", action="store_true", help="print all options as YAML and exit")
-    return parser
-
-
 def _from_file(kind: type, path: str) -> dict[str, Any]:
     """Return the options that a file gives. A null in the file means that the option is not given."""
     options = {}
@@ -249,25 +225,5 @@ def _path(where: str, value: str) -> str:
         raise _refusal(f"{where}: expected a file of options, got {short_repr(value)}") from None
 
 
-def help_suffix(reader: Reader, default: Any) -> str:
-    """Return the accepted values and the default in brackets, for --help."""
-    plain = reader in (
-        readers.boolean,
-        readers.text,
-        readers.path,
-        readers.optional_text,
-        readers.resume_source,
-        readers.names,
-        readers.column_names,
-        readers.cell_values,
-        readers.patterns,
-    )
-    if isinstance(default, tuple):
-        default = ",".join(map(str, default))
-    default_text = "" if default is None or default is False else str(default)
-    notes = [reader.__doc__ or ""] * (not plain) + [f"default {default_text}"] * bool(default_text)
-    return f" [{'; '.join(notes)}]" if notes else ""
-
-
 def _refusal(message: str) -> UsageError:
-    return usage_error("hpcai.train", message)
+    return usage_error("hpcai.train", message, "--help-all")

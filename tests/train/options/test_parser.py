@@ -145,7 +145,7 @@ def test_a_config_file_that_is_no_mapping_gets_a_short_error(tmp_path):
 
 def test_help_lists_every_option(capsys):
     with pytest.raises(SystemExit):
-        parser.parse(["--help"])
+        parser.parse(["--help-all"])
     text = capsys.readouterr().out
     for name in parser.Options.__dataclass_fields__:
         assert f"--{name.replace('_', '-')}" in text

@@ -98,7 +98,7 @@ def test_numbers_that_are_cast_fit():
 def test_flags_take_words(name, monkeypatch):
     for words, expected in ((("", "=true", "=1", "=Yes", "=on"), True), (("=false", "=0", "=no", "=OFF"), False)):
         for word in words:
-            values, _ = parser.collect(Options, "", [f"--{name.replace('_', '-')}{word}"], {})
+            values, _ = parser.collect(Options, [f"--{name.replace('_', '-')}{word}"], {})
             assert values == {name: expected}
     for value in ("2", "maybe", "\uff10", "1\n"):
         assert "expected true or false" in refused_value(name, value)
@@ -352,7 +352,7 @@ def test_an_earlier_name_and_the_new_one_are_refused_together():
 
 def test_help_has_its_options_in_groups_and_no_earlier_names(capsys):
     with pytest.raises(SystemExit):
-        parser.parse(["--help"])
+        parser.parse(["--help-all"])
     out = capsys.readouterr().out
     places = [out.index(f"\n{name}:") for name in GROUPS]
     assert places == sorted(places)

@@ -1,0 +1,162 @@
+"""The flags of `hpcai train` and their two help pages: --help for the common options, --help-all for all options by group."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import textwrap
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+from hpcai.core.arguments import Parser, Reader, usage_error
+from hpcai.nn.table import MODELS
+from hpcai.optim.optimizers import OPTIMIZERS
+from hpcai.train.options import readers
+from hpcai.train.options.options import GROUPS, RENAMED, Options, flag
+
+USAGE = "[mpirun -n RANKS] hpcai train [--OPTION VALUE ...]"
+
+DESCRIPTION = """Train a model on all ranks that the launcher started; by default synchronously and data-parallel:
+
+  mpirun -n 4 hpcai train --data fashion-mnist --model cnn --epochs 5"""
+
+SOURCES_OF_VALUES = """\
+Every option can also be set in a YAML file (--config FILE) or in a variable HPCAI_OPTION (HPCAI_LR=0.1, HPCAI_DATA_DIR).
+Flags win over variables, and variables over files. $HPCAI_DATA is a data set, like --data, or a folder, like HPCAI_DATA_DIR."""
+
+COMMON = {
+    "what to train": {
+        "data": "a data set's name, a file, or module:function",
+        "label_column": "the column of a table to predict",
+        "validation": "hold out this fraction of the samples for validation",
+        "model": f"{', '.join(MODELS)}, or module:function (default: by the data)",
+        "weights": "fine-tune this checkpoint, folder of transformers or model on the hub",
+    },
+    "how to train": {
+        "epochs": "passes over the data (default: 20, unless --steps is given)",
+        "steps": "stop after N steps",
+        "batch": "samples per step, summed over all ranks",
+        "optimizer": f"{', '.join(OPTIMIZERS)}, or module:function",
+        "lr": "learning rate (default: by the optimizer)",
+        "seed": "seed of the parameters and of the samples' order",
+    },
+    "on many ranks": {
+        "device": "train on CPUs or on GPUs",
+        "dtype": "floating-point type",
+        "mesh": "data-, tensor- and pipeline-parallel ranks (default: all are dp)",
+        "zero": "shard optimizer state (1), gradients (2), parameters (3)",
+        "compress": "compress gradients: bf16, int8, auto and others",
+    },
+    "the run": {
+        "run_dir": "folder for logs and checkpoints (default: runs/DATA-MODEL)",
+        "resume": "continue a run; auto: if it has a checkpoint",
+        "dry_run": "print the model, its memory and the time of a step; write nothing",
+        "config": "read options from a YAML file",
+    },
+}
+"""The options of --help by heading, each with a summary."""
+
+WIDTH = 100
+"""The columns of --help."""
+
+_SELF_EXPLANATORY = (
+    readers.boolean,
+    readers.text,
+    readers.path,
+    readers.optional_text,
+    readers.resume_source,
+    readers.names,
+    readers.column_names,
+    readers.cell_values,
+    readers.patterns,
+)
+
+
+class _PrintAll(argparse.Action):
+    def __call__(self, parser: argparse.ArgumentParser, *arguments: Any, **options: Any) -> None:
+        """Print argparse's own page, which has all options, and exit."""
+        print(argparse.ArgumentParser.format_help(parser), end="")
+        parser.exit()
+
+
+class Flags(Parser):
+    """The parser of all flags. It leaves values as text, so that readers read the values of every source in the same way.
+
+    readers_by_name: each option's reader.
+    """
+
+    def __init__(self, readers_by_name: Mapping[str, Reader]):
+        super().__init__("hpcai.train", f"{DESCRIPTION}\n\n{SOURCES_OF_VALUES}")
+        self.usage = USAGE
+        self._option_string_actions["--help"].help = "show the most common options and exit"
+        self.add_argument("--help-all", action=_PrintAll, nargs=0, default=argparse.SUPPRESS, help="show all options and exit")
+        self.add_argument("--config", action="append", metavar="FILE", help="YAML file of options; if repeated, later files win")
+        self.add_argument("--print_config", "--print-config", action="store_true", help="print all options as YAML and exit")
+        self.add_encrypt()
+        groups = {name: self.add_argument_group(name, about) for name, about in GROUPS.items()}
+        for field in dataclasses.fields(Options):
+            _add_option(groups[field.metadata["group"]], field, readers_by_name[field.name])
+        for old in RENAMED:
+            self.add_argument(flag(old), dest=old, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
+
+    def error(self, message: str) -> NoReturn:
+        """Raise argparse's error message as a UsageError of one line."""
+        raise usage_error(self.prog, message, "--help-all")
+
+    def format_help(self) -> str:
+        """Return the page of --help."""
+        lines = [f"usage: {USAGE}", "", DESCRIPTION]
+        for heading, summaries in COMMON.items():
+            lines += ["", f"{heading}:"]
+            lines += [self._describe(name, summary) for name, summary in summaries.items()]
+        lines += ["", f"hpcai train --help-all lists all {len(dataclasses.fields(Options))} options, by group."]
+        return "\n".join(lines) + "\n"
+
+    def _describe(self, name: str, summary: str) -> str:
+        """Return an option's entry in --help."""
+        action = self._option_string_actions[flag(name)]
+        is_switch = action.nargs == argparse.OPTIONAL
+        written = flag(name) if is_switch else f"{flag(name)} {action.metavar}"
+        if default := _default_text(getattr(Options, name, None)):
+            summary += f" (default: {default})"
+        left = f"  {written:<26}  "
+        return textwrap.fill(summary, WIDTH, initial_indent=left, subsequent_indent=" " * len(left))
+
+
+def _add_option(group: Any, field: dataclasses.Field[Any], reader: Reader) -> None:
+    name = value_name(field, reader)
+    text = field.metadata["help"] + help_suffix(reader, field.default, name)
+    switch = {"nargs": argparse.OPTIONAL, "const": "true"} if reader is readers.boolean else {}
+    group.add_argument(
+        flag(field.name), dest=field.name, metavar=name, default=argparse.SUPPRESS, help=text.replace("%", "%%"), **switch
+    )
+
+
+def value_name(field: dataclasses.Field[Any], reader: Reader) -> str:
+    """Return the name of an option's value, such as RATE: the declared name, else the choices, else N for an integer."""
+    if field.metadata["value"]:
+        return str(field.metadata["value"])
+    if reader is readers.boolean:
+        return "true|false"
+    return "|".join(_choices(reader)) or "N"
+
+
+def _choices(reader: Reader) -> list[str]:
+    accepted = reader.__doc__ or ""
+    return accepted.removeprefix("one of ").split(", ") if accepted.startswith("one of ") else []
+
+
+def help_suffix(reader: Reader, default: Any, name: str = "") -> str:
+    """Return the accepted values and the default in brackets. name: the value's name, which may list the choices already."""
+    notes = []
+    if reader not in _SELF_EXPLANATORY and name.split("|") != _choices(reader):
+        notes.append(reader.__doc__ or "")
+    if text := _default_text(default):
+        notes.append(f"default {text}")
+    return f" [{'; '.join(notes)}]" if notes else ""
+
+
+def _default_text(default: Any) -> str:
+    if default is None or default is False:
+        return ""
+    return ",".join(map(str, default)) if isinstance(default, tuple) else str(default)
