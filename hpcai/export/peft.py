@@ -20,7 +20,8 @@ from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.export.tensors import write_tensors
-from hpcai.nn import llama, lora
+from hpcai.nn import lora
+from hpcai.nn.transformer import Architecture
 
 GPT2 = {"qkv": "attn.c_attn", "out": "attn.c_proj", "up": "mlp.c_fc", "down": "mlp.c_proj"}
 LLAMA = {"qkv": "self_attn.qkv_proj", "out": "self_attn.o_proj", "up": "mlp.gate_up_proj", "down": "mlp.down_proj"}
@@ -56,7 +57,7 @@ def write(checkpoint: str, folder: Path) -> None:
 
 def _changed_settings(identity: Mapping[str, Any], base: Mapping[str, Any]) -> list[str]:
     """Return the options by which a run computes other scores than its base model would with the same parameters."""
-    ours, theirs = (llama.architecture_of(side.get("architecture"))._replace(positions=0) for side in (identity, base))
+    ours, theirs = (Architecture.from_json(side.get("architecture"))._replace(positions=0) for side in (identity, base))
     return ["--architecture"] * (ours != theirs) + ["--gelu"] * (identity.get("gelu") != base.get("gelu", identity.get("gelu")))
 
 

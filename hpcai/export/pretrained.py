@@ -21,7 +21,7 @@ from hpcai.errors import UsageError
 from hpcai.export import gpt2
 from hpcai.export.tensors import write_tensors
 from hpcai.nn import table
-from hpcai.nn.llama import Architecture, architecture_of
+from hpcai.nn.transformer import Architecture
 
 SHORT = {"bfloat16": bfloat16, "float16": np.dtype(np.float16)}
 
@@ -90,7 +90,7 @@ def _original_config(weights: Weights) -> dict[str, Any] | None:
 def _llama_config(weights: Weights) -> dict[str, Any]:
     """Return the config of a LlamaForCausalLM. Raises: UsageError for an architecture that this class does not have."""
     identity, ends = weights.identity, weights.inputs.get("eos_token_ids")
-    style, plain = architecture_of(identity.get("architecture")), Architecture()
+    style, plain = Architecture.from_json(identity.get("architecture")), Architecture()
     flags = {key: names[0] in style.biases for key, names in llama.BIASES.items()}
     biases = {name for key, names in llama.BIASES.items() if flags[key] for name in names}
     free = ("positions", "epsilon", "rope", "gelu", *["biases"] * (biases == {*style.biases}))

@@ -23,9 +23,10 @@ from hpcai.errors import UsageError
 from hpcai.inference import weights
 from hpcai.inference.model import Restored
 from hpcai.inference.weights import PackedLinear
-from hpcai.nn import llama, memory
+from hpcai.nn import memory
 from hpcai.nn.grouped import Heads
 from hpcai.nn.layers import Layer, Params
+from hpcai.nn.transformer import Architecture
 from hpcai.ops import generation
 from hpcai.ops.generation import Call
 from hpcai.ops.packed import PAGE, padded
@@ -98,7 +99,7 @@ class ModelRunner:
         if quantize and "quantized" in identity:
             raise UsageError(f"{restored.path} is quantised already, to {identity['quantized']}; leave out --quantize")
         self.tp, self.tanh_gelu, self._width = restored.mesh.tp, identity.get("gelu") == "tanh", identity["width"]
-        self._style, self._gated = llama.architecture_of(identity.get("architecture")), identity["model"] != "gpt"
+        self._style, self._gated = Architecture.from_json(identity.get("architecture")), identity["model"] != "gpt"
         self._layers = {layer.name: (layer, params) for layer, params in zip(restored.model.layers, restored.params, strict=True)}
         tokens = restored.encoding["classes"]
         self._token_ranges = [range(r * tokens // self.tp.size, (r + 1) * tokens // self.tp.size) for r in range(self.tp.size)]

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 from math import sqrt
 from typing import NamedTuple
 
-from hpcai.errors import UsageError
 from hpcai.nn import layers, losses, sequence
 from hpcai.nn.layers import Layer, Parameter
 from hpcai.nn.models import Model, sequential
 from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.transformer import Architecture, Transformer
 
 
 class Shape(NamedTuple):
@@ -33,21 +34,31 @@ class Shape(NamedTuple):
     positions: int | None = None
 
 
-def gpt(shape: Shape, seed: int = 0, split: Split = WHOLE) -> Model:
+def describe(shape: Shape | Transformer) -> Transformer:
+    """Return the transformer of this shape. Raises: UsageError."""
+    if isinstance(shape, Transformer):
+        return shape
+    transformer = Transformer.from_settings("gpt", shape._asdict(), shape.tokens)
+    return dataclasses.replace(transformer, architecture=Architecture(positions=shape.positions or 0))
+
+
+def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = WHOLE) -> Model:
     """Return a GPT: embeddings, `layers` blocks, a last norm, and a score for each token.
 
     A block is attention, then a hidden layer with GELU. Each of the two has a norm before it and is added to its
     input. seed: of dropout's masks. split: the part of every block that this rank has.
     Raises: UsageError for an invalid shape, or one that `split` does not divide.
     """
-    check(shape, split.parts)
+    shape = describe(shape)
+    shape.check(split.parts)
     mask = iter(range(2 * shape.layers + 1))
+    positions = shape.architecture.positions or None
 
     def dropout(name: str) -> Layer:
         return sequence.dropout(name, shape.dropout, seed, next(mask), shape.context, shape.width, split)
 
     parts = [
-        sequence.embedding("embedding", shape.tokens, shape.width, shape.context, split=split, positions=shape.positions),
+        sequence.embedding("embedding", shape.tokens, shape.width, shape.context, split=split, positions=positions),
         *split.scatter("embedding/scatter"),
         dropout("embedding/dropout"),
     ]
@@ -64,9 +75,9 @@ def gpt(shape: Shape, seed: int = 0, split: Split = WHOLE) -> Model:
     return sequential("gpt", *parts, loss=losses.token_cross_entropy(split, shape.tokens))
 
 
-def _attention_branch(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]:
+def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[Layer, ...]:
     heads, width = split.share(shape.heads), shape.width
-    d = shape.head_width or width // shape.heads
+    d = shape.head_width
     local_heads = heads.stop - heads.start
     weight = Parameter((3 * local_heads * d, width), 0.02, "normal", (3, shape.heads, d, width), (slice(None), heads))
     bias = Parameter((3 * local_heads * d,), 0.0, "constant", (3, shape.heads, d), (slice(None), heads, slice(None)))
@@ -84,8 +95,8 @@ def _attention_branch(shape: Shape, name: str, dropout, split: Split) -> tuple[L
     )
 
 
-def _mlp_branch(shape: Shape, name: str, dropout, split: Split) -> tuple[Layer, ...]:
-    hidden = shape.hidden_width or 4 * shape.width
+def _mlp_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[Layer, ...]:
+    hidden = shape.hidden_width
     shard = split.share(hidden)
     columns = shard.stop - shard.start
     weight = Parameter((columns, shape.width), 0.02, "normal", (hidden, shape.width), (shard,))
@@ -114,28 +125,4 @@ def output_projection(blocks: int, width: int, shard: slice, inputs: int) -> tup
 
 def check(shape: Shape, parts: int) -> None:
     """Raise UsageError for an invalid shape, or a shape that cannot be split among `parts` tensor-parallel ranks."""
-    for name in ("layers", "width", "heads", "context"):
-        if getattr(shape, name) < 1:
-            raise UsageError(f"--{name} must be at least 1, got {getattr(shape, name)}")
-    if shape.width % shape.heads and shape.head_width is None:
-        divisors = [h for h in range(1, shape.width + 1) if shape.width % h == 0]
-        raise UsageError(
-            f"--width {shape.width} is not divisible by --heads {shape.heads}; {_nearest_divisors(shape.heads, divisors)}"
-        )
-    if not 0 <= shape.dropout < 1:
-        raise UsageError(f"--dropout must be from 0 to below 1, got {shape.dropout}")
-    divided = {"--heads": shape.heads, "--hidden-width": shape.hidden_width or 4 * shape.width, "--context": shape.context}
-    if shape.context > (shape.positions or shape.context):
-        raise UsageError(f"expected a --context of at most {shape.positions}, the model's positions, got {shape.context}")
-    if shape.tokens < parts:
-        raise UsageError(f"expected at most tp={shape.tokens}, the size of the vocabulary, got tp={parts}")
-    for name, value in divided.items():
-        if value % parts:
-            divisors = [t for t in range(1, value + 1) if value % t == 0]
-            raise UsageError(f"{name} {value} is not divisible by tp={parts}; {_nearest_divisors(parts, divisors)}")
-
-
-def _nearest_divisors(number: int, divisors: list[int]) -> str:
-    """Name the divisors nearest to `number`."""
-    nearest = sorted(sorted(divisors, key=lambda divisor: abs(divisor - number))[:3])
-    return f"near divisors are {', '.join(map(str, nearest))}"
+    describe(shape).check(parts)

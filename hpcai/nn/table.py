@@ -10,16 +10,14 @@ and structured pruning read the row. Export and quantisation read the model's la
 from __future__ import annotations
 
 from collections.abc import Mapping
-from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple, cast
 
-from hpcai.core import choices
 from hpcai.core.choices import Allowed, Choice, because
-from hpcai.errors import UsageError
 from hpcai.nn import gpt, llama, models, residual_net, sparse
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.transformer import BYTE_TOKENS, Architecture, Family, Transformer
 
 Inputs = tuple[int, ...]
 
@@ -50,19 +48,11 @@ def _resnet(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, *
 
 
 def _gpt(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any) -> Model:
-    return gpt.gpt(gpt_shape(**values, tokens=outputs), seed, split)
-
-
-def gpt_shape(architecture: str | None = None, **values: Any) -> gpt.Shape:
-    """Return the shape of a gpt with these options. Raises: UsageError for an architecture with more than `positions`."""
-    settings = llama.architecture_of(architecture)
-    if settings._replace(positions=0) != llama.Architecture():
-        raise UsageError(f"--architecture: expected only positions for --model gpt, got {architecture}; take --model llama")
-    return gpt.Shape(**values, positions=settings.positions or None)
+    return gpt.gpt(Transformer.from_settings("gpt", values, outputs), seed, split)
 
 
 def _llama(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int, **values: Any) -> Model:
-    return llama.llama(llama.LlamaShape(**values, tokens=outputs), seed, split)
+    return llama.llama(Transformer.from_settings("llama", values, outputs), seed, split)
 
 
 def _logistic(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int) -> Model:
@@ -118,22 +108,72 @@ MODELS = {
 """The models by name."""
 
 
-def build(options: Any, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1) -> Model:
-    """Return the model that `options.model` names, for samples of shape `inputs` and `classes` classes (0: regression of
-    `targets` numbers).
+class ModelSpec(NamedTuple):
+    """A built-in model, before its data are known.
 
-    options: has the seed and the options of all models; None means the model's default. Raises: UsageError.
+    name: a key of MODELS.
+    settings: the value of each option in that row.
+    seed: of dropout's masks.
     """
-    row = MODELS[options.model]
-    model: Model = row.make(
-        inputs, classes or targets, models.default_loss(classes), split, options.seed, **choices.values(row, options)
-    )
-    return model
+
+    name: str
+    settings: Mapping[str, Any]
+    seed: int = 0
+
+    @classmethod
+    def from_options(cls, options: Any) -> ModelSpec:
+        """Return the model that `options.model` names. options: has the seed, and the model's options as attributes."""
+        given = {name: getattr(options, name, None) for name in MODELS[options.model].options}
+        return cls.from_settings(options.model, given, options.seed)
+
+    @classmethod
+    def from_settings(cls, name: str, given: Mapping[str, Any], seed: int = 0) -> ModelSpec:
+        """Return a model with the given options. The row has the defaults of those that are None, or missing in old manifests.
+
+        >>> ModelSpec.from_settings("mlp", {"hidden": [8], "width": 3}).settings
+        {'hidden': (8,), 'activation': 'relu'}
+        """
+        settings = dict(MODELS[name].options)
+        for option in settings:
+            value = given.get(option)
+            if value is not None:
+                settings[option] = tuple(value) if isinstance(value, list) else value
+        return cls(name, settings, seed)
+
+    @property
+    def is_language(self) -> bool:
+        """Whether the model is a transformer for text."""
+        return self.name in LANGUAGE
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether the model takes sparse samples."""
+        return self.name in SPARSE
+
+    def transformer(self, tokens: int = BYTE_TOKENS) -> Transformer:
+        """Return the description of a language model with a vocabulary of this size. Raises: UsageError."""
+        assert self.is_language, self.name
+        return Transformer.from_settings(cast(Family, self.name), self.settings, tokens)
+
+    def build(self, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1) -> Model:
+        """Return the model for samples of shape `inputs` and `classes` classes (0: regression of `targets` numbers).
+
+        Raises: UsageError.
+        """
+        loss = models.default_loss(classes)
+        model: Model = MODELS[self.name].make(inputs, classes or targets, loss, split, self.seed, **self.settings)
+        return model
+
+
+def build(options: Any, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1) -> Model:
+    """Return the model that `options.model` names; see ModelSpec. Raises: UsageError."""
+    return ModelSpec.from_options(options).build(inputs, classes, split, targets)
 
 
 def rebuild(identity: Mapping[str, Any], inputs: Mapping[str, Any], split: Split = WHOLE) -> Model:
     """Return the model of a checkpoint, from the `identity` and `inputs` that it stores. Raises: UsageError."""
-    return build(SimpleNamespace(**identity), input_shape(inputs), inputs["classes"], split, inputs.get("targets", 1))
+    spec = ModelSpec.from_settings(identity["model"], identity, identity["seed"])
+    return spec.build(input_shape(inputs), inputs["classes"], split, inputs.get("targets", 1))
 
 
 def input_shape(inputs: Mapping[str, Any]) -> Inputs:
@@ -143,7 +183,7 @@ def input_shape(inputs: Mapping[str, Any]) -> Inputs:
 
 def longest_sequence(identity: Mapping[str, Any]) -> int:
     """Return how many positions a language model has. Fine-tuning with a shorter context does not reduce them."""
-    return max(int(identity["context"]), llama.architecture_of(identity.get("architecture")).positions)
+    return max(int(identity["context"]), Architecture.from_json(identity.get("architecture")).positions)
 
 
 LANGUAGE = ("gpt", "llama")

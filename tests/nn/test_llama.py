@@ -150,7 +150,7 @@ def test_operations_agree_with_their_references(flag):
 )
 def test_an_invalid_shape_is_refused_by_name(change, parts, words):
     with pytest.raises(UsageError, match=words):
-        llama.check(llama.LlamaShape(**SIZES | change), parts)
+        llama.describe(llama.LlamaShape(**SIZES | change)).check(parts)
 
 
 def test_rotary_settings_whose_angles_are_not_finite_are_refused():

@@ -117,7 +117,7 @@ def test_sparse_models_refuse_all_but_two_classes():
 
 def test_a_gpt_takes_only_the_positions_of_an_architecture():
     with pytest.raises(UsageError, match=r"expected only positions for --model gpt, .* take --model llama"):
-        table.gpt_shape('{"window": 4}')
+        table.ModelSpec.from_settings("gpt", {"architecture": '{"window": 4}'}).transformer()
 
 
 def test_a_dropout_rate_may_be_a_float_of_numpy():

@@ -17,10 +17,9 @@ from hpcai.core.text import counted
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.nn import gpt, llama, models, packed, pruning, table
+from hpcai.nn import models, packed, pruning, table
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
-from hpcai.nn.table import MODELS
 from hpcai.optim import schedules
 from hpcai.optim.movement import with_movement
 from hpcai.optim.optimizers import OPTIMIZERS, Optimizer
@@ -60,21 +59,14 @@ def build_mesh(options: Options, comm: Communicator) -> Mesh:
     return meshes.mesh(comm, axes)
 
 
-def gpt_shape(options: Options) -> gpt.Shape:
-    """Return the shape of the gpt that the options describe. Its vocabulary is bytes."""
-    return table.gpt_shape(**choices.values(MODELS["gpt"], options))
-
-
 def check(options: Options, ranks: int) -> None:
     """Raise UsageError for options that cannot work on this many ranks, as far as this shows without the data."""
     axes = meshes.sizes(options.mesh, ranks)
     compatibility.check_mesh(options, *axes)
     compatibility.check_start(options, axes.dp)
     rank_limits.check(options, axes.dp)
-    if options.model == "gpt":
-        gpt.check(gpt_shape(options), axes.tp)
-    if options.model == "llama":
-        llama.check(llama.LlamaShape(**choices.values(MODELS["llama"], options)), axes.tp)
+    if options.model in table.LANGUAGE:
+        table.ModelSpec.from_options(options).transformer().check(axes.tp)
     if axes.pp > 1:
         if options.model in table.LANGUAGE:
             cuts.balanced_cut([1.0] * (2 * options.layers + 2), axes.pp * (options.pipeline_chunks or 1))

@@ -12,7 +12,8 @@ from typing import Any
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.pretrained import hub
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.nn import llama, table
+from hpcai.nn import table
+from hpcai.nn.transformer import Architecture, merged_architecture
 from hpcai.train.options.options import FINE_TUNING, Options, flag
 
 FREE = ("context", "gelu", "norm", "tied", "architecture")
@@ -48,15 +49,15 @@ def with_shape_of_weights(options: Options, given: Collection[str], longest: int
             raise UsageError(f"--weights {options.weights} has {flag(name)} {stored[name]}, got {value}; leave the option out")
     values, positions = stored | chosen, table.longest_sequence(identity)
     if "architecture" in chosen:
-        values["architecture"] = _merged(stored.get("architecture"), chosen["architecture"])
+        values["architecture"] = merged_architecture(stored.get("architecture"), chosen["architecture"])
     values["context"] = min(values["context"], longest or values["context"])
     if values["context"] > positions and "config" in meta.get("inputs", {}):
         raise UsageError(
             f"expected a --context of at most {positions}, as --weights {options.weights} has, got {options.context}"
         )
     architecture = values.get("architecture") or options.architecture
-    if values["context"] < positions and not llama.architecture_of(architecture).positions:
-        values["architecture"] = _merged(architecture, json.dumps({"positions": positions}))
+    if values["context"] < positions and not Architecture.from_json(architecture).positions:
+        values["architecture"] = merged_architecture(architecture, json.dumps({"positions": positions}))
     return dataclasses.replace(options, **values)
 
 
@@ -102,11 +103,3 @@ def _without_weights(options: Options, given: Collection[str]) -> Options | None
         names.discard("epochs")
     values = {name: earlier[name] for name in names if name in earlier}
     return dataclasses.replace(options, weights=None, auto_options=(), **values)
-
-
-def _merged(stored: str | None, given: str) -> str | None:
-    """Return an --architecture with the given settings in place of the stored ones; the others stay. Raises: UsageError."""
-    llama.architecture_of(given)
-    settings = json.loads(stored or "{}")
-    changed = settings | json.loads(given or "{}")
-    return stored if changed == settings else json.dumps(changed, sort_keys=True)
