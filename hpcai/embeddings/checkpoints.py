@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,11 +22,11 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm.communicator import Communicator
-from hpcai.core import arena
+from hpcai.core import arena, log
 from hpcai.core.text import one_line, short_repr
 from hpcai.core.xp import Array
-from hpcai.embeddings.exchange import require_same
 from hpcai.errors import CheckpointError, UsageError
+from hpcai.run.state import Capture
 
 KEEP = 2
 
@@ -53,28 +52,55 @@ class TableCheckpoints:
 
     def save(self, run_dir: str | Path, step: int, info: Mapping[str, Any], dense: Mapping[str, Array]) -> str:
         """Write a checkpoint, and return its path."""
-        comm = self.comm
-        store, layout = self._open(run_dir, dense)
-        meta = {"identity": self._identity(layout), "embeddings": comm.on_root(lambda: _as_json(info)), "ranks": comm.size}
+        store = self._open(run_dir, dense)
+        capture = self.capture(step, self.comm.on_root(lambda: _as_json(info)), dense)
         retention = Retention(store, KEEP)
-        comm.on_root(lambda: self._prepare(retention))
-        runs = [*self._table_runs(layout), *(self._other_runs(layout, dense) if comm.rank == 0 else ())]
-        path = CheckpointWriter(comm, retention).save(Manifest("embeddings", step, meta, [format.whole_layout(layout)]), runs)
+        self.comm.on_root(lambda: self._prepare(retention))
+        path = CheckpointWriter(self.comm, retention).save(capture.manifest, capture.runs)
         self.continued[_address(store)] = step
         return path
 
     def restore(self, run_dir: str | Path, dense: Mapping[str, Array]) -> tuple[int, dict[str, Any]] | None:
         """Fill the shards and `dense` from the newest intact checkpoint, and return its step and info; None if there is none."""
-        store, layout = self._open(run_dir, dense)
-        restored = finding.search(store, "", lambda reader: self._read(reader, layout, dense), self.comm)
+        store = self._open(run_dir, dense)
+        restored = finding.search(store, "", lambda reader: self.read(reader, dense), self.comm)
         if restored is not None:
             self.continued = {_address(store): restored[0]}
         return restored
 
-    def _open(self, run_dir: str | Path, dense: Mapping[str, Array]) -> tuple[Store, arena.Layout]:
-        """Check the arguments, and return the store and the layout of tables and dense arrays."""
+    def capture(self, step: int, info: dict[str, Any], dense: Mapping[str, Array]) -> Capture:
+        """Return this rank's part of a checkpoint, as views. Not collective."""
+        layout = self._layout(dense)
+        meta = {"identity": self._identity(layout), "embeddings": info, "ranks": self.comm.size}
+        runs = list(self._table_runs(layout))
+        if self.comm.rank == 0:
+            runs += self._other_runs(layout, dense)
+        return Capture(Manifest("embeddings", step, meta, [format.whole_layout(layout)]), runs)
 
-        def check() -> tuple[Store, arena.Layout]:
+    def read(self, reader: CheckpointReader, dense: Mapping[str, Array]) -> tuple[int, dict[str, Any]]:
+        """Fill this rank's rows from the files, and the dense arrays from rank 0. Return the step and the info."""
+        reader.require_kind("embeddings")
+        layout = self._layout(dense)
+        self._require_same_tables(reader, layout)
+        slots = layout.slots[len(self.shards) :]
+        begin = slots[0].start if slots else layout.size
+        flat = np.empty(layout.size - begin, self.dtype)
+
+        def read_dense() -> None:
+            reader.read_into(flat, "params", 0, [slice(begin, layout.size)], offset=begin)
+
+        self.comm.on_root(read_dense)
+        self.comm.broadcast(flat)
+        for slot in slots:
+            dense[slot.name][...] = flat[slot.start - begin : slot.stop - begin].reshape(slot.shape)
+        for array, start, values in self._table_runs(layout):
+            reader.read_into(values, array, 0, [slice(start, start + values.size)], offset=start)
+        return reader.step, reader.meta["embeddings"]
+
+    def _open(self, run_dir: str | Path, dense: Mapping[str, Array]) -> Store:
+        """Check the arguments, and return the store."""
+
+        def check() -> Store:
             if not isinstance(run_dir, (str, os.PathLike)) or not str(run_dir):
                 raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
             if naming.NAMED.fullmatch(last := naming.split(str(run_dir))[1]) or last == "checkpoints":
@@ -91,16 +117,15 @@ class TableCheckpoints:
                         else type(array).__name__
                     )
                     raise UsageError(f"dense[{name!r}]: expected a writeable numpy array of {self.dtype}, got {got}")
-            shapes = {name: shard.shape for name, shard in self.shards.items()} | {
-                name: dense[name].shape for name in sorted(dense)
-            }
-            return storage.open_store(f"{str(run_dir).rstrip('/')}/checkpoints"), arena.layout(shapes)
+            return storage.open_store(f"{str(run_dir).rstrip('/')}/checkpoints")
 
-        store, layout = self.comm.on_all(check)
-        require_same(
-            self.comm, "run_dir and dense arrays", (str(run_dir), [slot[:2] for slot in layout.slots[len(self.shards) :]])
-        )
-        return store, layout
+        store = self.comm.on_all(check)
+        self.comm.require_same(run_dir=str(run_dir), dense={name: array.shape for name, array in dense.items()})
+        return store
+
+    def _layout(self, dense: Mapping[str, Array]) -> arena.Layout:
+        tables = {name: shard.shape for name, shard in self.shards.items()}
+        return arena.layout(tables | {name: dense[name].shape for name in sorted(dense)})
 
     def _identity(self, layout: arena.Layout) -> dict[str, Any]:
         parameters = [[slot.name, list(slot.shape)] for slot in layout.slots]
@@ -118,7 +143,7 @@ class TableCheckpoints:
             store.probe()
             store.discard()
             if others := [name for name in store.names() if naming.step_of(name) > last]:
-                print(f"hpcai: moved checkpoints that this run does not continue to {store.set_aside(others)}", file=sys.stderr)
+                log.warn(f"moved checkpoints that this run does not continue to {store.set_aside(others)}")
             retention.scan()
         except OSError as error:
             raise CheckpointError(f"checkpoints cannot be written to {_address(store)}: {one_line(error)}") from None
@@ -136,25 +161,6 @@ class TableCheckpoints:
         for array in ("params", *self.state_arrays):
             for part in arena.gaps(layout) + [slice(slot.start, slot.stop) for slot in slots if array != "params"]:
                 yield ArrayRun(array, part.start, np.zeros(part.stop - part.start, self.dtype))
-
-    def _read(self, reader: CheckpointReader, layout: arena.Layout, dense: Mapping[str, Array]) -> tuple[int, dict[str, Any]]:
-        """Fill this rank's rows from the files, and the dense arrays from rank 0."""
-        reader.require_kind("embeddings")
-        self._require_same_tables(reader, layout)
-        slots = layout.slots[len(self.shards) :]
-        begin = slots[0].start if slots else layout.size
-        flat = np.empty(layout.size - begin, self.dtype)
-
-        def read_dense() -> None:
-            reader.read_into(flat, "params", 0, [slice(begin, layout.size)], offset=begin)
-
-        self.comm.on_root(read_dense)
-        self.comm.broadcast(flat)
-        for slot in slots:
-            dense[slot.name][...] = flat[slot.start - begin : slot.stop - begin].reshape(slot.shape)
-        for array, start, values in self._table_runs(layout):
-            reader.read_into(values, array, 0, [slice(start, start + values.size)], offset=start)
-        return reader.step, reader.meta["embeddings"]
 
     def _require_same_tables(self, reader: CheckpointReader, layout: arena.Layout) -> None:
         own, theirs = self._identity(layout), reader.meta["identity"]

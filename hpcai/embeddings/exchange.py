@@ -1,4 +1,4 @@
-"""Exchanges between all ranks: of rows, with a number of its own for each table and pair of ranks, and of settings."""
+"""The exchange of rows between all ranks, with a number of its own for each table and pair of ranks."""
 
 from __future__ import annotations
 
@@ -8,18 +8,9 @@ from math import prod
 
 import numpy as np
 
-from hpcai.comm import message, votes
+from hpcai.comm import message
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
-from hpcai.errors import UsageError
-
-
-def require_same(comm: Communicator, subject: str, value: object) -> None:
-    """Raise UsageError on all ranks unless `value` has the same repr on all. Collective."""
-    own = repr(value)
-    first = comm.broadcast_object(own)
-    if other := votes.first(comm, own != first and f"{own} on rank {comm.rank}"):
-        raise UsageError(f"expected the same {subject} on all ranks, got {first} on rank 0 and {other}")
 
 
 def exchange_rows(comm: Communicator, arrays: Sequence[Array], sent: Array, received: Array) -> list[Array]:

@@ -15,17 +15,19 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import numpy as np
 
+from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import job, votes
 from hpcai.core.arguments import number, require, whole
 from hpcai.core.memory import available
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.core.xp import Array
 from hpcai.embeddings.checkpoints import TableCheckpoints, TableShard
-from hpcai.embeddings.exchange import exchange_rows, require_same
+from hpcai.embeddings.exchange import exchange_rows
 from hpcai.errors import CheckpointError, HpcaiError, NonFiniteError, UsageError
 from hpcai.ops import foreign
 from hpcai.ops.random import generator
 from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS, Optimizer, sgd
+from hpcai.run.state import Capture
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -102,8 +104,15 @@ class Embeddings:
         self._comm, self._optimizer, self._reproducible = own_comm, sgd() if optimizer is None else optimizer, bool(reproducible)
         self.steps = 0
         self._shapes, stds, self._dtype = own_comm.on_all(lambda: _checked(shapes, self._optimizer, seed, std, dtype))
-        own = (self._shapes, self._optimizer.name, int(seed), stds, self._dtype.name, self._reproducible)
-        require_same(own_comm, "tables", own)
+        own_comm.require_same(
+            "give all ranks the same tables",
+            shapes=self._shapes,
+            optimizer=self._optimizer.name,
+            seed=int(seed),
+            std=stds,
+            dtype=self._dtype.name,
+            reproducible=self._reproducible,
+        )
         self._bounds = {
             name: np.array([own_comm.chunk(rows, rank).start for rank in range(own_comm.size)] + [rows])
             for name, (rows, _) in self._shapes.items()
@@ -294,6 +303,23 @@ class Embeddings:
         self._optimizer.update(params, gradient.reshape(-1), dict(zip(shard.state, state, strict=True)), self.steps, lr, 1.0)
         for array, copy in zip(arrays, copies, strict=True):
             array[rows] = copy
+
+
+class TablesState:
+    """Tables as the RunState of a run whose checkpoints are those of `Embeddings.save`. info: as for `save`."""
+
+    def __init__(self, tables: Embeddings, info: dict[str, Any]):
+        self._tables = tables
+        self._info = info
+
+    def capture(self, step: int) -> Capture:
+        """As RunState.capture."""
+        return self._tables._checkpoints.capture(step, self._info, {})
+
+    def read(self, reader: CheckpointReader) -> dict[str, Any]:
+        """Restore the tables from this checkpoint, and return its info. Collective."""
+        self._tables.steps, info = self._tables._checkpoints.read(reader, {})
+        return info
 
 
 def _checked(

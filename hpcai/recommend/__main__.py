@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,20 +10,19 @@ from time import monotonic
 
 import numpy as np
 
-from hpcai.checkpoint import storage
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import Parser, argument, local_path, number, whole_number
 from hpcai.core.output import unfailing
-from hpcai.core.text import counted, duration, one_line
+from hpcai.core.text import counted, duration
 from hpcai.data.loading.ranks import CommunicatorRanks
-from hpcai.embeddings.tables import Embeddings
-from hpcai.errors import CheckpointError, UsageError
+from hpcai.embeddings.tables import Embeddings, TablesState
+from hpcai.errors import CheckpointError, Leave, UsageError
 from hpcai.optim.optimizers import adam
 from hpcai.recommend import clicks, model
 from hpcai.recommend.clicks import ClickSource
 from hpcai.run import signals
-from hpcai.run.lock import Locks
+from hpcai.run.run import Run
 
 PROGRAM = "hpcai.recommend"
 
@@ -73,7 +71,7 @@ def _parser() -> Parser:
         type=local_path,
         default="runs/recommend",
         metavar="DIR",
-        help="the checkpoints' folder or URL (runs/recommend)",
+        help="for checkpoints and metrics; a URL gets only checkpoints (runs/recommend)",
     )
     add(
         "--checkpoint-steps",
@@ -97,8 +95,7 @@ def _parser() -> Parser:
 
 
 def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(signals.recording(SIGNALS))
+    with signals.recording(SIGNALS):  # reading the ratings may take minutes
         options = comm.on_root(lambda: _parser().parse_args(arguments))
         source = _source(comm, options)
         users = [_row_of_user(source, user) for user in options.user]
@@ -106,28 +103,32 @@ def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
             options.steps = STEPS if source.train_samples is None else -(-EPOCHS * source.train_samples // options.batch)
         if options.l2 is None:
             options.l2 = 0.0 if options.data is None else L2
-        folder = storage.local(options.run_dir)
-        locks = stack.enter_context(contextlib.closing(Locks([] if folder is None else [folder])))
-        comm.on_root(lambda: _open_run_dir(options.run_dir, locks))
-        shapes = {table: (rows, options.factors + 1) for table, rows in source.rows.items()}
-        tables = Embeddings(shapes, adam(eps=1e-12), seed=options.seed, std=0.1, reproducible=True, comm=comm)
-        _print(comm, f"{source.description}; {options.factors} factors on {counted(comm.size, 'rank')}")
-        _train(comm, tables, source, options)
+        with _new_run(comm, options) as run:
+            shapes = {table: (rows, options.factors + 1) for table, rows in source.rows.items()}
+            tables = Embeddings(shapes, adam(eps=1e-12), seed=options.seed, std=0.1, reproducible=True, comm=comm)
+            _print(run, f"{source.description}; {options.factors} factors on {counted(comm.size, 'rank')}")
+            _resume(run, tables, source, options)
+            _train(run, tables, source, options)
     for name, user in zip(options.user, users, strict=True):
         best = model.best_items(tables, user, source.known(user), options.top, comm)
         listed = (f"{item if source.names is None else source.names['item'][item]} ({chance:.0%})" for item, chance in best)
-        _print(comm, f"best items of user {name}: {', '.join(listed) or 'none that the user has not rated'}")
+        _print(run, f"best items of user {name}: {', '.join(listed) or 'none that the user has not rated'}")
 
 
-def _open_run_dir(run_dir: str, locks: Locks) -> None:
-    """Lock the run's folder, and check before the first step that checkpoints can be written."""
-    if not run_dir:
+def _new_run(comm: Communicator, options: argparse.Namespace) -> Run:
+    if not options.run_dir:
         raise UsageError("--run-dir: expected a folder or a URL, got nothing")
-    locks.take()
-    try:
-        storage.open_store(f"{run_dir.rstrip('/')}/checkpoints").probe()
-    except OSError as error:
-        raise CheckpointError(f"checkpoints cannot be written to {run_dir}: {one_line(error)}; give another --run-dir") from None
+    run = Run(
+        options.run_dir,
+        comm,
+        resume=options.resume,
+        checkpoint_steps=options.checkpoint_steps,
+        checkpoint_minutes=None,
+        signals=SIGNALS,
+        as_command=True,
+    )
+    run.options = vars(options)
+    return run
 
 
 def _source(comm: Communicator, options: argparse.Namespace) -> ClickSource:
@@ -146,44 +147,57 @@ def _row_of_user(source: ClickSource, user: int) -> int:
     return names.index(user)
 
 
-def _train(comm: Communicator, tables: Embeddings, source: ClickSource, options: argparse.Namespace) -> None:
+def _resume(run: Run, tables: Embeddings, source: ClickSource, options: argparse.Namespace) -> None:
+    """Make the tables the run's state, and restore them. Raises: CheckpointError if the checkpoint has other settings."""
     settings = {"data": source.description} | {name: getattr(options, name) for name in ("seed", "batch", "lr", "l2")}
-    if options.resume == "auto" and (saved := tables.restore(options.run_dir)) is not None:
-        for name in (name for name in settings if saved.get(name) != settings[name]):
+    state = TablesState(tables, settings)
+    run.state = state
+    saved = run.resume(state.read)
+    if saved is None:
+        return
+    for name, value in settings.items():
+        if saved.get(name) != value:
             raise CheckpointError(
-                f"--{name}: expected {saved.get(name)} as in the checkpoint, got {settings[name]}; give the options of its run, "
+                f"--{name}: expected {saved.get(name)} as in the checkpoint, got {value}; give the options of its run, "
                 "or another --run-dir"
             )
-        _print(comm, f"resumed after step {tables.steps:,}")
-    if tables.steps >= options.steps:
-        _print(comm, f"step {tables.steps:,}: {_scores(comm, tables, source)}")
-    own, votes, began = comm.chunk(options.batch), signals.no_votes(), monotonic()
-    with signals.voting(votes, SIGNALS, comm.rank == 0):
-        for step in range(tables.steps, options.steps):
+
+
+def _train(run: Run, tables: Embeddings, source: ClickSource, options: argparse.Namespace) -> None:
+    """Make the steps that are left, and test the tables of each checkpoint."""
+    own = run.comm.chunk(options.batch)
+    began = monotonic()
+
+    def test() -> None:
+        _print(run, f"step {tables.steps:,}, {duration(monotonic() - began)}: {_test(run, tables, source)}")
+
+    if run.step >= options.steps:
+        _print(run, f"step {run.step:,}: {_test(run, tables, source)}")
+    try:
+        for step in run.steps(options.steps):
             samples = source.train(step * options.batch + np.arange(own.start, own.stop))
-            model.train_step(tables, samples, options.batch, options.lr * (1 - step / options.steps), options.l2)
-            leave = signals.check(comm.allreduce(votes.copy()), tables.steps) if tables.steps < options.steps else None
-            if leave or tables.steps % options.checkpoint_steps == 0 or tables.steps == options.steps:
-                scores = _scores(comm, tables, source)
-                try:
-                    tables.save(options.run_dir, settings)
-                except CheckpointError as error:
-                    if leave or tables.steps == options.steps:
-                        raise
-                    scores += f"; no checkpoint ({one_line(error)})"
-                _print(comm, f"step {tables.steps:,}, {duration(monotonic() - began)}: {scores}")
-            if leave:
-                raise leave
+            loss = model.train_step(tables, samples, options.batch, options.lr * (1 - step / options.steps), options.l2)
+            run.log(loss=loss * run.comm.size)  # the run takes the mean over ranks
+            if tables.steps % options.checkpoint_steps == 0 or tables.steps == options.steps:
+                test()
+    except Leave:
+        if tables.steps % options.checkpoint_steps:
+            test()
+        raise
 
 
-def _scores(comm: Communicator, tables: Embeddings, source: ClickSource) -> str:
-    scores = model.evaluate(tables, source, comm)
+def _test(run: Run, tables: Embeddings, source: ClickSource) -> str:
+    """Log the scores on the test samples, and return them as a text. Collective."""
+    scores = model.evaluate(tables, source, run.comm)
+    run.log(test_loss=scores["test_loss"], test_auc=scores["test_auc"])
     best = f" (best possible: {scores['best_loss']:.4f}, {scores['best_auc']:.4f})" if "best_auc" in scores else ""
     return f"test loss {scores['test_loss']:.4f}, AUC {scores['test_auc']:.4f}{best}"
 
 
-def _print(comm: Communicator, line: str) -> None:
-    if comm.rank == 0:
+def _print(run: Run, line: str) -> None:
+    if run.events.line is not None:
+        run.events.line.close()
+    if run.comm.rank == 0:
         with unfailing("stdout"):
             print(line, flush=True)
 

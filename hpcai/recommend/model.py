@@ -20,15 +20,23 @@ def probabilities(logit: Array) -> Array:
     return 0.5 + 0.5 * np.tanh(logit / 2)
 
 
-def train_step(tables: Embeddings, clicks: Clicks, batch: int, lr: float, l2: float) -> None:
-    """Make a step on the batch's mean of cross-entropy + l2 / 2 |factors|^2. clicks: this rank's samples. Collective."""
-    rows, gradients = tables.lookup(clicks.ids), {}
+def train_step(tables: Embeddings, clicks: Clicks, batch: int, lr: float, l2: float) -> float:
+    """Make a step on the batch's mean of cross-entropy + l2 / 2 |factors|^2. Collective.
+
+    clicks: this rank's samples. Returns: their part of the batch's mean cross-entropy.
+    """
+    rows = tables.lookup(clicks.ids)
+    gradients = {}
     with np.errstate(over="ignore", invalid="ignore"):  # `update` refuses such gradients
-        error = (probabilities(logits(rows["user"], rows["item"])) - clicks.clicked) / batch
+        logit = logits(rows["user"], rows["item"])
+        error = (probabilities(logit) - clicks.clicked) / batch
         for table, other in (("user", "item"), ("item", "user")):
             gradients[table] = error[:, None] * rows[other] + l2 / batch * rows[table]
             gradients[table][:, -1] = error
+        softplus = np.maximum(logit, 0) + np.log(1 + np.exp(-np.abs(logit)))  # np.logaddexp has no vector instructions
+        loss = float((softplus - logit * clicks.clicked).sum()) / batch
     tables.update(clicks.ids, gradients, lr)
+    return loss
 
 
 def evaluate(tables: Embeddings, source: ClickSource, comm: Communicator) -> dict[str, float]:

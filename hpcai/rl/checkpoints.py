@@ -11,17 +11,14 @@ import numpy as np
 from hpcai.checkpoint import finding, format
 from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import Checkpoint, CheckpointReader
-from hpcai.checkpoint.retention import Retention
 from hpcai.checkpoint.shards import ArrayRun
-from hpcai.checkpoint.storage import Store
-from hpcai.checkpoint.writer import CheckpointWriter
-from hpcai.comm import threads
 from hpcai.core import arena, log
 from hpcai.core.text import short_repr
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.rl.agent import Agent
 from hpcai.rl.environments import Environments
+from hpcai.run.state import Capture
 
 MAX_RECORDS = 10_000
 """A checkpoint keeps the records of this many iterations, the last ones."""
@@ -64,6 +61,13 @@ class LearnerState:
         }
         described = {"layers": _kinds(agent), "spaces": agent.describe_spaces()}
         return Checkpoint(arrays, {"identity": identity, "reinforcement": counters | described})
+
+    def capture(self, step: int) -> Capture:
+        """Return the whole checkpoint of `step` iterations."""
+        arrays, meta = self.snapshot()
+        layout = format.whole_layout(_layout(meta["identity"]["parameters"]))
+        runs = [ArrayRun(name, 0, array) for name, array in arrays.items()]
+        return Capture(Manifest("agent", step, meta, [layout]), runs)
 
     def restore(self, saved: Checkpoint, path: str = "") -> None:
         """Continue from a snapshot or a checkpoint. Raises: CheckpointError if it belongs to another run."""
@@ -132,20 +136,8 @@ def _fixed_arrays(agent: Agent, saved: Checkpoint, path: str) -> dict[str, Array
     return arrays
 
 
-def write(retention: Retention, state: LearnerState) -> None:
-    """Write a checkpoint, named by the number of iterations, and remove old ones. Raises: CheckpointError, after a warning."""
-    arrays, meta = state.snapshot()
-    layout = format.whole_layout(_layout(meta["identity"]["parameters"]))
-    runs = [ArrayRun(name, 0, array) for name, array in arrays.items()]
-    CheckpointWriter(threads.alone(), retention).save(Manifest("agent", state.agent.iterations, meta, [layout]), runs)
-
-
-def newest(store: Store) -> tuple[Checkpoint, str] | None:
-    """Return the newest readable checkpoint and its path; None if there is none. Raises: CheckpointError if all are broken."""
-    return finding.search(store, "", _read)
-
-
-def _read(reader: CheckpointReader) -> tuple[Checkpoint, str]:
+def read(reader: CheckpointReader) -> tuple[Checkpoint, str]:
+    """Return the content and the path of an agent's checkpoint. Raises: CheckpointError."""
     reader.require_kind("agent")
     return format.content(reader), reader.path
 
@@ -161,7 +153,7 @@ def load(path: str | Path, env: Any, policy: Any = None, value: Any = None) -> A
     """
     if not hasattr(env, "action_space"):
         raise UsageError(f"env: expected a gymnasium environment, got {type(env).__name__}")
-    saved, path = _read(finding.newest(str(path)))
+    saved, path = read(finding.newest(str(path)))
 
     def hidden(role: str) -> list[int] | None:
         widths = [shape[0] for name, shape in saved.meta["identity"]["parameters"] if name.startswith(role) and len(shape) == 1]

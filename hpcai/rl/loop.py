@@ -1,47 +1,45 @@
-"""The loop of all learning algorithms: options, progress lines, checkpoints, signals, and recovery from the failure of ranks."""
+"""What all learning algorithms share: their options, and their iterations as the steps of a `Run`."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from time import monotonic
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import storage
+from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import Checkpoint
-from hpcai.checkpoint.retention import Retention
-from hpcai.comm import deadlines, job, votes
+from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import Membership, all_or_none, run_and_agree
-from hpcai.comm.watchdog import timeouts
 from hpcai.core.arguments import Reader, one_of, require, whole
 from hpcai.core.output import unfailing
 from hpcai.core.text import counted, did_you_mean, short_repr
-from hpcai.errors import CheckpointError, HpcaiError, Leave, RankFailed, RanksLost, StallError, UsageError
+from hpcai.errors import HpcaiError, Leave, RankFailed, RanksLost, StallError, UsageError
 from hpcai.ops import blas
 from hpcai.rl import checkpoints
 from hpcai.rl.agent import Agent
 from hpcai.rl.checkpoints import LearnerState
 from hpcai.rl.environments import Environments
-from hpcai.run import signals
-from hpcai.run.lock import Locks
+from hpcai.run.run import Run
+from hpcai.run.state import Capture
 
-KEEP, PRINT_EVERY_S, STOP = 2, 2.0, signals.COMPARE
-"""The number of checkpoints that stay; the shortest time between progress lines; the vote of `after_iteration`."""
+LAST_EPISODES = 100
+"""The line at the end of a run tells of the last iterations that have at least so many episodes together."""
 
 
 class LoopOptions(NamedTuple):
     """The options of a run, for all algorithms.
 
-    seed: decides initial parameters, episodes and all other random numbers. run_dir: the folder or URL for checkpoints; by
-    default none are written. resume: "auto" continues from the newest checkpoint in run_dir, if there is one, with new episodes.
-    checkpoint_every: iterations between checkpoints; the end and the signals USR1, TERM and INT write one too. elastic: "shrink"
-    continues without ranks that fail, under mpirun --with-ft ulfm. after_iteration: a function of the Agent, called on all ranks;
-    the run stops if it returns True on any rank. quiet: print no progress.
+    seed: decides initial parameters, episodes and all other random numbers.
+    run_dir: the folder for checkpoints and metrics, or a URL for checkpoints; by default nothing is written.
+    resume: "auto" continues from the newest checkpoint in run_dir, if there is one, with new episodes.
+    checkpoint_every: iterations between checkpoints; the end and the signals USR1, TERM and INT write one too.
+    elastic: "shrink" continues without ranks that fail, under mpirun --with-ft ulfm.
+    after_iteration: a function of the Agent, called on all ranks; the run stops if it returns True on any rank.
+    quiet: print no progress.
     """
 
     seed: int = 0
@@ -81,23 +79,130 @@ def train(
     try:
         options = envs.comm.on_all(lambda: _checked(envs, steps, checks, keywords))
         agent = envs.comm.on_all(lambda: new_agent(int(options.seed)))
-        values = {name: value for name, (value, _) in checks.items()} | options._asdict() | {"steps": steps}
-        _require_same(
-            envs.comm, {name: value for name, value in values.items() if name not in ("after_iteration", "quiet")}, agent
-        )
+        settings = _settings(algorithm, steps, checks, options)
+        envs.comm.require_same(**settings, **_networks(agent))
         _take_from_root(envs.comm, agent)
         moments = {name: np.zeros_like(agent.flat) for name in ("mean", "square")}
+        learner = _Learner(LearnerState(algorithm, int(options.seed), agent, moments), envs, iterations)
         with contextlib.ExitStack() as stack:
             stack.enter_context(blas.one_thread())
             for network in agent.networks.values():
                 stack.enter_context(network.one_thread())
             stack.callback(agent.store_modules)
             stack.enter_context(envs.reserved())
-            _Loop(LearnerState(algorithm, int(options.seed), agent, moments), envs, options, stack).run(steps, iterations)
+            try:
+                _run(learner, steps, options, settings)
+            except Leave:
+                _finish(agent, envs, options.quiet)
+                raise
+            _finish(agent, envs, options.quiet)
     except HpcaiError as error:
         error.everywhere = not isinstance(error, (StallError, RankFailed, RanksLost)) and job.has_all(envs.comm)
         raise
     return agent
+
+
+def _run(learner: _Learner, steps: int, options: LoopOptions, settings: dict[str, Any]) -> None:
+    """Resume, and iterate until the agent has made `steps` steps. Collective."""
+    agent = learner.state.agent
+    run = Run(
+        options.run_dir,
+        learner.envs.comm,
+        resume=options.resume,
+        checkpoint_steps=int(options.checkpoint_every),
+        checkpoint_minutes=None,
+        quiet=bool(options.quiet),
+    )
+    run.state = learner
+    run.options = settings
+
+    def iterate(number: int, comm: Communicator) -> None:
+        metrics = learner.iterate()
+        if comm.rank == 0:  # all ranks have these numbers, and their mean would be rounded
+            run.log(**metrics)
+        stops = options.after_iteration is not None and options.after_iteration(agent)
+        if stops or agent.steps >= steps:
+            run.request_stop()
+
+    with run:
+        resumed = run.resume(lambda reader: run.comm.on_root(lambda: checkpoints.read(reader)))
+        if resumed is not None:
+            learner.state.restore(*resumed)
+        elif steps == 0:
+            run.saved_step = -1  # the untrained agent gets a checkpoint too
+        run.repeat(iterate, None if agent.steps < steps else run.step, elastic=options.elastic == "shrink")
+
+
+class _Learner:
+    """An algorithm on its environments, as the RecoverableState of a run."""
+
+    def __init__(self, state: LearnerState, envs: Environments, iterations: Iterations):
+        self.state = state
+        self.envs = envs
+        self._iterations = iterations
+        self._reports: Iterator[IterationReport] | None = None
+        self._remembered: Checkpoint | None = None
+
+    def iterate(self) -> dict[str, float]:
+        """Make an iteration, add it to the agent's history, and return its metrics. Collective."""
+        if self._reports is None:
+            self._reports = self._iterations(self.state)
+        report = next(self._reports)
+        agent = self.state.agent
+        agent.steps += report.steps
+        mean = float(np.mean(report.returns)) if report.returns else None
+        record = {"iteration": agent.iterations + 1, "steps": agent.steps, "episodes": len(report.returns)}
+        agent.history.append(record | {"return": mean, "dropped": report.dropped} | report.metrics)
+
+        metrics: dict[str, float] = {"env_steps": agent.steps}
+        if mean is not None:
+            metrics |= {"return": mean, "episodes": len(report.returns)}
+        if report.dropped:
+            metrics["dropped"] = report.dropped
+        return metrics | report.metrics
+
+    def capture(self, step: int) -> Capture:
+        """As RunState.capture. Rank 0 writes all."""
+        if self.envs.comm.rank == 0:
+            return self.state.capture(step)
+        return Capture(Manifest("agent", step, {}, []), [])
+
+    def remember(self) -> None:
+        """As RecoverableState.remember."""
+        self._remembered = self.state.snapshot()
+
+    def recover(self, comm: Communicator, survivors: Sequence[int]) -> None:
+        """As RecoverableState.recover. The next iteration begins new episodes."""
+        assert self._remembered is not None
+        self._reports = None
+        self.state.restore(self._remembered)
+        self.envs.spread_over(comm)
+
+
+def _finish(agent: Agent, envs: Environments, quiet: bool) -> None:
+    """Wait for the environments' steps that are under way, and print the result."""
+    envs.drain()
+    if envs.comm.rank == 0 and agent.history and not quiet:
+        with unfailing("stdout"):
+            print(_result(agent), flush=True)
+
+
+def _result(agent: Agent) -> str:
+    """Return a line about the last episodes."""
+    episodes = 0
+    dropped = 0
+    total = 0.0
+    for record in reversed(agent.history):
+        dropped += record["dropped"]
+        if record["episodes"]:
+            episodes += record["episodes"]
+            total += record["episodes"] * record["return"]
+        if episodes >= LAST_EPISODES:
+            break
+    text = f"mean return {total / episodes:.4g} of {counted(episodes, 'episode')}" if episodes else "no episode ended"
+    if dropped:
+        text += f", {dropped} dropped"
+    return f"step {agent.steps:,}: {text}"
 
 
 def _checked(envs: Environments, steps: int, checks: dict[str, tuple[Any, Reader]], keywords: dict[str, Any]) -> LoopOptions:
@@ -112,29 +217,32 @@ def _checked(envs: Environments, steps: int, checks: dict[str, tuple[Any, Reader
     if not isinstance(options.run_dir, (str, os.PathLike)) and (options.run_dir is not None or options.resume == "auto"):
         raise UsageError(f"run_dir: expected the folder or URL of the run's checkpoints, got {short_repr(options.run_dir)}")
     envs.require_free()
-    if options.elastic != "never":
-        if envs.channel is not None:
-            raise UsageError("elastic: solver groups belong to one learner rank and end with it; use run_dir and resume='auto'")
-        if reason := envs.comm.transport.why_not_elastic(False):
-            raise UsageError(f"elastic: {reason.replace('--resume auto', 'resume=auto')}")
-        if not job.has_all(envs.comm) or not envs.comm.notices_ends:
-            raise UsageError("elastic: expected all ranks of the job, in one PID namespace on each node")
+    if options.elastic != "never" and envs.channel is not None:
+        raise UsageError("elastic: solver groups belong to one learner rank and end with it; use run_dir and resume='auto'")
     return options
 
 
-def _require_same(comm: Communicator, values: dict[str, Any], agent: Agent) -> None:
-    """Raise UsageError unless all ranks have the same settings and networks. Collective."""
-    own = {name: "a function" if callable(value) else str(value) for name, value in values.items()}
-    own["networks"] = str([slot[:2] for slot in agent.layout.slots])
-    own["layers"] = str([network.kinds for network in agent.networks.values()])
-    own["buffers and frozen parameters"] = str({name: array.size for name, array in agent.fixed_arrays().items()})
-    first = comm.broadcast_object(own)
-    problem = ""
-    if name := next((name for name in first if first[name] != own.get(name)), None):
-        shown = f"{short_repr(first[name])} on rank 0 and {short_repr(own.get(name))} on rank {comm.rank}"
-        problem = f"{name}: expected the same on all ranks, got {shown}"
-    if first_problem := votes.first(comm, problem):
-        raise UsageError(first_problem)
+def _settings(algorithm: str, steps: int, checks: dict[str, tuple[Any, Reader]], options: LoopOptions) -> dict[str, Any]:
+    """Return the settings that all ranks must share, as JSON values."""
+    given = {"algorithm": algorithm, "steps": steps} | {name: value for name, (value, _) in checks.items()} | options._asdict()
+    return {name: _as_json(value) for name, value in given.items() if name not in ("after_iteration", "quiet")}
+
+
+def _as_json(value: Any) -> Any:
+    if isinstance(value, np.generic):
+        value = value.item()
+    if value is None or isinstance(value, (int, float, str)):
+        return value
+    return "a function" if callable(value) else str(value)
+
+
+def _networks(agent: Agent) -> dict[str, Any]:
+    """Return what the networks of all ranks must share."""
+    return {
+        "networks": [slot[:2] for slot in agent.layout.slots],
+        "layers": [network.kinds for network in agent.networks.values()],
+        "buffers and frozen parameters": {name: array.size for name, array in agent.fixed_arrays().items()},
+    }
 
 
 def _take_from_root(comm: Communicator, agent: Agent) -> None:
@@ -153,132 +261,3 @@ def _take_from_root(comm: Communicator, agent: Agent) -> None:
             raise UsageError(f"expected rank 0's {error} on rank {comm.rank}; give all ranks the same spaces") from None
 
     comm.on_all(take_spaces)
-
-
-class _Loop:
-    """One run on this rank. stack: releases the run's lock and signal handlers."""
-
-    def __init__(self, state: LearnerState, envs: Environments, options: LoopOptions, stack: contextlib.ExitStack):
-        self.state, self.envs, self.options = state, envs, options
-        self.votes, self.saved = signals.no_votes(), -1
-        self.retention: Retention | None = None
-        self.locks = Locks([])
-        self.unprinted, self.printed_at = list[IterationReport](), monotonic()
-        if options.run_dir is not None:
-            folder, comm = storage.local(options.run_dir), envs.comm
-            self.locks = Locks([] if folder is None else [folder], comm.on_root(lambda: self.locks.token))
-            stack.callback(self.locks.close)
-            self.retention = Retention(storage.open_store(f"{str(options.run_dir).rstrip('/')}/checkpoints"), KEEP)
-            if (newest := comm.on_root(self._open_folder)) is not None:
-                state.restore(*newest)
-                self.saved = state.agent.iterations
-                self._print(f"resumed from {newest[1]}, after {counted(state.agent.steps, 'step')}")
-            stack.enter_context(signals.voting(self.votes, ("USR1", "TERM"), comm.rank == 0))
-
-    def _open_folder(self) -> tuple[Checkpoint, str] | None:
-        """Lock the run's folder, and return the checkpoint to resume. Without one, set earlier checkpoints aside."""
-        assert self.retention is not None
-        store = self.retention.store
-        try:
-            self.locks.take()
-            store.probe()
-            store.discard()
-            if self.options.resume == "auto":
-                self.retention.scan()
-                return checkpoints.newest(store)
-            if names := store.names():
-                self._print(f"moved the checkpoints of an earlier run to {store.set_aside(names)}; resume='auto' continues a run")
-        except OSError as error:
-            raise CheckpointError(f"checkpoints cannot be written to {self.options.run_dir}: {error}") from None
-        return None
-
-    def run(self, steps: int, iterations: Iterations) -> None:
-        """Train until `steps`; with elastic="shrink", continue on the survivors after each failure."""
-        if self.options.elastic == "never":
-            self._iterate(steps, iterations, lambda: None)
-            return
-        membership, snapshots = Membership(self.envs.comm.transport, self.envs.comm.size), [self.state.snapshot()]
-        membership.prepare()
-        job.adopt(self.envs.comm)
-        while True:
-            try:
-                with all_or_none(membership.world):
-                    self._iterate(steps, iterations, lambda: snapshots.__setitem__(0, self.state.snapshot()))
-                return
-            except RankFailed as error:
-                membership.given_up.append(error)
-            self._recover(membership, snapshots)
-
-    def _recover(self, membership: Membership, snapshots: list[Checkpoint]) -> None:
-        """Continue on the surviving ranks from the last iteration that any of them has completed, with new episodes."""
-
-        def regroup() -> Checkpoint:
-            comm = Communicator(membership.world)
-            reached = votes.distinct(comm, snapshots[0].meta["reinforcement"]["steps"])
-            self.envs.spread_over(comm)
-            return comm.broadcast_object(snapshots[0], reached[max(reached)])
-
-        before, outcome = self.envs.comm.size, None
-        with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
-            while outcome is None:
-                membership.shrink()
-                outcome = run_and_agree(membership.world, regroup, membership.given_up)
-        comm, snapshots[0], self.saved = self.envs.comm, outcome[0], -1
-        job.adopt(comm)
-        timeouts.start_watchdog(comm)
-        self.state.restore(snapshots[0])
-        if comm.rank == 0:
-            self.locks.take_over()
-        self._print(f"{counted(before - comm.size, 'rank')} failed; {comm.size} go on after step {self.state.agent.steps:,}")
-
-    def _iterate(self, steps: int, iterations: Iterations, completed: Callable[[], None]) -> None:
-        agent, options, votes = self.state.agent, self.options, signals.no_votes()
-        reports = iterations(self.state)
-        while agent.steps < steps and not votes.any():
-            self._record(next(reports))
-            completed()
-            self.votes[STOP] = options.after_iteration is not None and bool(options.after_iteration(agent))
-            votes = self.envs.comm.allreduce(self.votes.copy())
-            if agent.iterations % options.checkpoint_every == 0:
-                with contextlib.suppress(CheckpointError):  # a warning was printed, and the next checkpoint tries again
-                    self._save()
-        self._print_progress()
-        self._save()
-        self.envs.drain()
-        if votes[signals.INTERRUPT] or votes[signals.LEAVE]:
-            raise Leave(
-                f"left after {counted(agent.steps, 'step')} with a checkpoint; resume='auto' continues from it",
-                signals.INTERRUPTED if votes[signals.INTERRUPT] else signals.REQUEUE,
-            )
-
-    def _save(self) -> None:
-        """Write a checkpoint, unless this iteration has one. Collective. Raises: CheckpointError, on all ranks."""
-        if (retention := self.retention) is not None and self.saved != self.state.agent.iterations:
-            self.envs.comm.on_root(lambda: checkpoints.write(retention, self.state))
-            self.saved = self.state.agent.iterations
-
-    def _record(self, report: IterationReport) -> None:
-        agent = self.state.agent
-        agent.steps += report.steps
-        record = {"iteration": agent.iterations + 1, "steps": agent.steps, "episodes": len(report.returns)}
-        mean = float(np.mean(report.returns)) if report.returns else None
-        agent.history.append(record | {"return": mean, "dropped": report.dropped} | report.metrics)
-        self.unprinted.append(report)
-        if monotonic() - self.printed_at > PRINT_EVERY_S:
-            self._print_progress()
-
-    def _print_progress(self) -> None:
-        """Print one line about the iterations since the last line."""
-        if not self.unprinted:
-            return
-        reports, seconds = self.unprinted, monotonic() - self.printed_at
-        self.unprinted, self.printed_at = [], monotonic()
-        returns, dropped = [value for report in reports for value in report.returns], sum(report.dropped for report in reports)
-        episodes = f"mean return {np.mean(returns):.4g} of {counted(len(returns), 'episode')}" if returns else "no episode ended"
-        rate = sum(report.steps for report in reports) / seconds
-        self._print(f"step {self.state.agent.steps:,}: {episodes}{f', {dropped} dropped' * bool(dropped)}, steps/s: {rate:,.0f}")
-
-    def _print(self, line: str) -> None:
-        if self.envs.comm.rank == 0 and not self.options.quiet:
-            with unfailing("stdout"):
-                print(line, flush=True)

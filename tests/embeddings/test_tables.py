@@ -263,7 +263,7 @@ WRONG_SETTINGS = {
     r"with \(rows, columns\)": lambda comm, _: Embeddings({"a": 3}, comm=comm),
     "rows of a: expected": lambda comm, _: Embeddings({"a": (1e3, 4)}, comm=comm),
     "fit into a node's": lambda comm, _: Embeddings({"a": (2**40, 2**16)}, comm=comm),
-    "same tables on all ranks": lambda comm, _: new_tables(comm, seed=comm.rank),
+    "seed: expected the same on all ranks": lambda comm, _: new_tables(comm, seed=comm.rank),
     "std: expected": lambda comm, _: new_tables(comm, std={"user": 1}),
     "dtype: expected": lambda comm, _: new_tables(comm, dtype=np.float16),
     "optimizer: expected": lambda comm, _: new_tables(comm, optimizer="adam"),
@@ -272,7 +272,7 @@ WRONG_SETTINGS = {
     "of float64, got float32": lambda comm, folder: new_tables(comm).save(folder, dense={"w": np.zeros(2, np.float32)}),
     "that no table has": lambda comm, folder: new_tables(comm).save(folder, dense={"user": np.zeros(2)}),
     "the folder above": lambda comm, folder: new_tables(comm).restore(folder / "checkpoints/step-000000001"),
-    "same run_dir and dense": lambda comm, folder: new_tables(comm).save(folder, dense={"w": np.zeros(comm.rank)}),
+    "dense: expected the same on all ranks": lambda comm, folder: new_tables(comm).save(folder, dense={"w": np.zeros(comm.rank)}),
 }
 
 

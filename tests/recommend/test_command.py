@@ -1,5 +1,6 @@
 """`python -m hpcai.recommend`: the generator's promise, the AUC that training reaches, ratings, and resumed runs."""
 
+import json
 import os
 import re
 import shutil
@@ -81,7 +82,7 @@ def test_a_signalled_run_resumes_on_other_ranks_with_the_bits_of_one_process(rec
     shutil.rmtree(tmp_path / "many/checkpoints/step-000000300")
     code, output, errors = run(2, *options, "--run-dir=many", program=PROGRAM)
     assert code == 0, errors
-    assert "resumed after step 200" in output
+    assert "continuing after step 200 of 300" in errors
     assert output.splitlines()[-1] == expected.splitlines()[-1]
     one, many = newest(tmp_path / "one"), newest(tmp_path / "many")
     assert len(one) == 3
@@ -179,7 +180,7 @@ def no_space(*arguments):
 
 def test_a_full_disk_is_refused_before_the_first_step(recommend, monkeypatch):
     monkeypatch.setattr(LocalStore, "probe", no_space)
-    with pytest.raises(CheckpointError, match="No space left on device; give another --run-dir"):
+    with pytest.raises(CheckpointError, match="cannot be written to runs/recommend: .*No space left on device"):
         recommend(2, *SMALL, "--steps=1")
 
 
@@ -189,4 +190,30 @@ def test_only_the_last_checkpoint_must_be_written(recommend, monkeypatch, capsys
     monkeypatch.setattr(LocalStore, "write", no_space)
     with pytest.raises(CheckpointError, match="No space"):
         recommend(2, *SMALL, "--steps=3", "--checkpoint-steps=1")
-    assert re.findall(r"step (\d), .*; no checkpoint", capsys.readouterr().out) == ["1", "2"]
+    assert re.findall(r"step-0*(\d) could not be written", capsys.readouterr().err) == ["1", "2", "3"]
+
+
+def test_a_resumed_run_has_the_metrics_of_each_step_and_a_report(recommend, tmp_path, monkeypatch):
+    monkeypatch.setattr(clicks, "TEST_SAMPLES", 1000)
+    losses = []
+    train_step = model.train_step
+
+    def checked_step(tables, samples, *settings):
+        rows = tables.lookup(samples.ids)
+        logit = model.logits(rows["user"], rows["item"]).astype(np.float64)
+        losses.append(np.logaddexp(0, np.where(samples.clicked > 0, -logit, logit)).mean())
+        return train_step(tables, samples, *settings)
+
+    options = (*SMALL, "--steps=5", "--lr=0.5", "--checkpoint-steps=2", "--resume=auto")
+    with monkeypatch.context() as patch:
+        patch.setattr(model, "train_step", checked_step)
+        recommend(1, *options, "--run-dir=one")
+    recommend(2, *options, "--run-dir=many")
+    shutil.rmtree(tmp_path / "many/checkpoints/step-000000005")
+    output = recommend(3, *options, "--run-dir=many")
+    records = [json.loads(line) for line in (tmp_path / "many/metrics.jsonl").read_text().splitlines()]
+    assert [record["loss"] for record in records] == pytest.approx(losses, rel=1e-5)
+    assert [record["step"] for record in records if "test_auc" in record] == [2, 4, 5]
+    summary = json.loads((tmp_path / "many/summary.json").read_text())
+    assert f"AUC {summary['metrics']['test_auc']:.4f}" in output
+    assert summary["options"]["batch"] == 1001

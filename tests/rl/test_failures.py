@@ -82,13 +82,14 @@ def test_a_folder_that_takes_no_checkpoints_is_refused_before_the_first_iteratio
 def test_a_full_disk_does_not_stop_training_and_keeps_the_last_checkpoint(tmp_path, monkeypatch):
     seen = []
 
-    def fill_the_disk(agent):
-        seen.append(agent.iterations)
-        if agent.iterations == 2:
-            monkeypatch.setattr(LocalStore, "write", no_space)
+    def write(store, name, *arguments):
+        return (write_file if name == "step-000000001" else no_space)(store, name, *arguments)
+
+    write_file = LocalStore.write
+    monkeypatch.setattr(LocalStore, "write", write)
 
     with pytest.raises(CheckpointError, match="No space"):
-        train("ppo", SPACES, 3, run_dir=tmp_path, checkpoint_every=1, after_iteration=fill_the_disk)
+        train("ppo", SPACES, 3, run_dir=tmp_path, checkpoint_every=1, after_iteration=lambda agent: seen.append(agent.iterations))
     assert seen == [1, 2, 3]
     assert rl.load(tmp_path, Anything(SPACES)).iterations == 1
 

@@ -1,11 +1,14 @@
 """PPO and evolution strategies: gradients, results on any number of ranks, checkpoints and refusals."""
 
+import json
+
 import gymnasium
 import numpy as np
 import pytest
 
 import hpcai
 from hpcai import nn, rl
+from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
 from hpcai.rl import networks, policy_gradient
@@ -189,7 +192,43 @@ def test_resume_skips_a_damaged_checkpoint_and_refuses_another_run(tmp_path, cap
             train(algorithm, run_dir=tmp_path, resume="auto", **more)
     train("ppo", iterations=1, run_dir=tmp_path)
     assert rl.load(tmp_path, envs()).iterations == 1
-    assert rl.load(tmp_path / "checkpoints/previous-1", envs()).iterations == 3
+    assert rl.load(tmp_path / "previous-1", envs()).iterations == 3
+
+
+@pytest.mark.parametrize("algorithm", ["ppo", "evolution"])
+def test_the_metrics_are_the_history(algorithm, tmp_path, capsys):
+    train(algorithm, 2, iterations=2, run_dir=tmp_path, seed=np.uint64(3), lr=lambda iteration: 0.01)
+    more = {"iterations": 4, "run_dir": tmp_path, "resume": "auto", "seed": 3, "lr": np.float32(0.01)}
+    history = threads.run(3, lambda comm: ALGORITHMS[algorithm](envs(comm=comm), **more))[0].history
+    records = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
+    assert len(history) == 4
+    for record, own in zip(records, history, strict=True):
+        assert (record["step"], record["env_steps"]) == (own["iteration"], own["steps"])
+        assert all(record.get(name) == own.get(name) for name in ("return", "episodes", "kl", "value_loss"))
+    assert json.loads((tmp_path / "summary.json").read_text())["options"]["seed"] == 3
+    episodes = [own["episodes"] for own in history]
+    mean = np.average([own["return"] for own in history], weights=episodes)
+    assert capsys.readouterr().out == f"step {history[-1]['steps']}: mean return {mean:.4g} of {sum(episodes)} episodes\n"
+
+
+def test_a_run_without_steps_to_make_has_a_checkpoint_and_changes_nothing(tmp_path):
+    untrained = train("ppo", 2, iterations=0, run_dir=tmp_path)
+    assert same(rl.load(tmp_path, envs()), untrained)
+    trained = train("ppo", 2, run_dir=tmp_path, resume="auto")
+    assert same(trained, train("ppo"))
+    assert same(train("ppo", 2, iterations=1, run_dir=tmp_path, resume="auto"), trained)
+    assert same(rl.load(tmp_path, envs()), trained)
+
+
+def test_one_rank_writes_and_reads_the_checkpoint_of_several_nodes(tmp_path, monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    train("evolution", 4, iterations=2, run_dir=tmp_path)
+    assert len(list(tmp_path.glob("checkpoints/step-*/shard*"))) == 1
+    read = []
+    content = format.content
+    monkeypatch.setattr(format, "content", lambda reader: read.append(reader.step) or content(reader))
+    assert same(train("evolution", 4, run_dir=tmp_path, resume="auto"), train("evolution"))
+    assert read == [2]
 
 
 def test_a_network_with_other_activations_is_not_taken_for_the_default(tmp_path):

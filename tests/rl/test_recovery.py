@@ -1,5 +1,7 @@
 """Runs under the launcher that are asked to leave, or lose ranks."""
 
+import json
+
 import pytest
 
 from tests import command
@@ -33,10 +35,10 @@ def run(ranks, algorithm, folder, elastic="never", signal=0, victims=None, **mor
 def test_a_signal_to_one_rank_leaves_a_checkpoint_to_resume(tmp_path):
     code, _, err = run(2, "ppo", tmp_path, signal=10, victims={2: 1})
     assert code == 85, err
-    assert "left after 80 steps with a checkpoint" in err
+    assert "left after step 2 with a checkpoint" in err
     code, out, err = run(3, "ppo", tmp_path)
     assert code == 0, err
-    assert "after 80 steps" in out
+    assert "continuing after step 2" in err
     assert out.splitlines()[-1].startswith("3 [1, 2, 3, 4, 5, 6] ")
 
 
@@ -45,7 +47,8 @@ def test_a_signal_to_one_rank_leaves_a_checkpoint_to_resume(tmp_path):
 def test_the_survivors_go_on(algorithm, tmp_path):
     code, out, err = run(4, algorithm, tmp_path / "a", "shrink", 9, {2: 0, 4: 2}, launcher=ULFM)
     assert code == 0, err
-    assert "1 rank failed; 3 go on after step 80" in out
+    assert "rank 0 of 4 failed; 3 go on after step 1" in err
+    assert [json.loads(line)["step"] for line in (tmp_path / "a/metrics.jsonl").read_text().splitlines()] == [1, 2, 3, 4, 5, 6]
     assert out.splitlines()[-1].startswith("2 [1, 2, 3, 4, 5, 6] ")
     assert (tmp_path / "a/checkpoints/step-000000006").exists()
     if algorithm != "ppo":  # which begins new episodes
