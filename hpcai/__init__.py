@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from hpcai.errors import UsageError as UsageError
     from hpcai.inference.complete import complete as complete
     from hpcai.predict.predictions import predictions as predictions
+    from hpcai.reduce.gradients import GradientReducer as GradientReducer
     from hpcai.run.run import Run as Run
     from hpcai.train.api import Saved as Saved
     from hpcai.train.api import Trained as Trained
@@ -54,6 +55,7 @@ _HOME = {
     "load": "hpcai.train.api:load",
     "complete": "hpcai.inference.complete:complete",
     "Run": "hpcai.run.run:Run",
+    "GradientReducer": "hpcai.reduce.gradients:GradientReducer",
     "Trained": "hpcai.train.api:Trained",
     "Saved": "hpcai.train.api:Saved",
     "Communicator": "hpcai.comm.communicator:Communicator",

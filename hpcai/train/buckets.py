@@ -14,8 +14,9 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.cost_model import Constants
 from hpcai.comm.launch import host
 from hpcai.comm.layout import NodeLayout
+from hpcai.reduce import compression
 
-BUCKET_BYTES = 25 << 20
+BUCKET_BYTES = compression.BUCKET_BYTES
 """The size of buckets that are all reduced after backward, and the largest size that is chosen."""
 
 OVERLAPPED_BUCKET_BYTES = 1 << 20

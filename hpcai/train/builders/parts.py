@@ -5,12 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from fnmatch import fnmatch
+from functools import cache
 from typing import Any
 
 import numpy as np
 
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.compress.codec import Codec
 from hpcai.core import choices
 from hpcai.core.arena import Layout
 from hpcai.core.text import counted
@@ -32,9 +34,8 @@ from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Stages
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter, divide
-from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.codec_table import WITHOUT_RESIDUAL, reducer_of
-from hpcai.reduce.named import by_name
+from hpcai.reduce.bucket import BucketReducer
+from hpcai.reduce.compression import BucketCompression, bucket_reducers
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import Setup, Strategy
 from hpcai.strategies.wrappers.mixed import mixed
@@ -175,25 +176,20 @@ def build_reducers(
     if options.compress in ("none", "reproducible"):
         return []
     copies = {name for name, parameter in models.parameters(model).items() if tensor_parallel and parameter.whole is None}
-    return [_reducer(options, model.layout, bucket, ranks, copies) for bucket in buckets]
+    own_codec_of = cache(own_codec.build)  # one object for each name, so that neighbors with it form one part
 
+    def codec_of(name: str) -> str | Codec:
+        choice = "none" if name in copies else _choice(options, name)
+        return own_codec_of(choice) if own_name.is_own_codec(choice) else choice
 
-def _reducer(options: Options, layout: Layout, bucket: slice, ranks: int, copies: set[str]) -> BucketReducer:
-    """Return one bucket's reducer. Neighbouring arrays with the same choice form one part, and a part is reduced together."""
-    slots = [slot for slot in layout.slots if bucket.start <= slot.start and slot.stop <= bucket.stop]
-    choices = ["none" if slot.name in copies else _choice(options, slot.name) for slot in slots]
-    starts = [i for i in range(len(slots)) if i == 0 or choices[i] != choices[i - 1]]
-    parts = []
-    for first, after in zip(starts, [*starts[1:], len(slots)], strict=True):
-        begin, end = slots[first].start, slots[after].start if after < len(slots) else bucket.stop
-        places = [(slot.start - begin, slot.shape) for slot in slots[first:after]]
-        if own_name.is_own_codec(choices[first]):
-            reducer = reducer_of(own_codec.build(choices[first]), ranks)
-        else:
-            reducer = by_name(choices[first], ranks, places=places, seed=options.seed, feedback=False)
-        feedback = not options.no_error_feedback and choices[first] not in WITHOUT_RESIDUAL
-        parts.append(BucketPart(slice(begin - bucket.start, end - bucket.start), reducer, feedback))
-    return BucketReducer(parts, options.compress_smallest, options.compress_warmup_steps)
+    compression = BucketCompression(
+        codec_of,
+        min_elements=options.compress_smallest,
+        warmup_steps=options.compress_warmup_steps,
+        error_feedback=not options.no_error_feedback,
+        seed=options.seed,
+    )
+    return bucket_reducers(compression, model.layout, buckets, ranks)
 
 
 def build_strategy(options: Options, setup: Setup, inner: Strategy, parameter: TiedParameter | None) -> Strategy:

@@ -1,0 +1,58 @@
+"""From the choice of codecs to a reducer for each bucket of a flat gradient, for `hpcai.train` and `GradientReducer`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import groupby
+from typing import NamedTuple
+
+from hpcai.compress.codec import Codec
+from hpcai.core.arena import Layout
+from hpcai.reduce.bucket import BucketPart, BucketReducer
+from hpcai.reduce.codec_table import WITHOUT_RESIDUAL, reducer_of
+from hpcai.reduce.named import by_name
+
+BUCKET_BYTES = 25 << 20
+"""The size of buckets that are all reduced after backward."""
+
+MIN_ELEMENTS = 4096
+"""By default fewer elements than this are not compressed, since only latency matters for them."""
+
+
+class BucketCompression(NamedTuple):
+    """How buckets are compressed.
+
+    codec_of: the name of an array -> a name that --compress accepts, or the user's own codec.
+    min_elements: parts of a bucket with fewer elements are not compressed.
+    warmup_steps: the number of first steps that are not compressed.
+    error_feedback: whether residuals are added to the next gradient.
+    seed: of the codecs' random choices.
+    """
+
+    codec_of: Callable[[str], str | Codec]
+    min_elements: int = MIN_ELEMENTS
+    warmup_steps: int = 0
+    error_feedback: bool = True
+    seed: int = 0
+
+
+def bucket_reducers(compression: BucketCompression, layout: Layout, buckets: Sequence[slice], ranks: int) -> list[BucketReducer]:
+    """Return a reducer for each bucket of the layout, for this number of ranks."""
+    return [_bucket_reducer(compression, layout, bucket, ranks) for bucket in buckets]
+
+
+def _bucket_reducer(compression: BucketCompression, layout: Layout, bucket: slice, ranks: int) -> BucketReducer:
+    """Neighboring arrays with the same codec form one part, and a part is reduced together."""
+    slots = [slot for slot in layout.slots if bucket.start <= slot.start and slot.stop <= bucket.stop]
+    groups = [(codec, list(members)) for codec, members in groupby(slots, lambda slot: compression.codec_of(slot.name))]
+    bounds = [*(members[0].start for _, members in groups), bucket.stop]
+    parts = []
+    for (codec, members), start, stop in zip(groups, bounds, bounds[1:], strict=False):
+        if isinstance(codec, Codec):
+            reducer = reducer_of(codec, ranks)
+        else:
+            places = [(slot.start - start, slot.shape) for slot in members]
+            reducer = by_name(codec, ranks, places=places, seed=compression.seed, feedback=False)
+        feedback = compression.error_feedback and codec not in WITHOUT_RESIDUAL
+        parts.append(BucketPart(slice(start - bucket.start, stop - bucket.start), reducer, feedback))
+    return BucketReducer(parts, compression.min_elements, compression.warmup_steps)

@@ -1,0 +1,181 @@
+"""The leaves of a nest of gradients as arrays of numpy or cupy: views where a leaf is mutable, and copies for JAX."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.text import one_line
+from hpcai.core.xp import DTYPES, Array, bfloat16, namespace, to_library
+from hpcai.errors import UsageError
+from hpcai.ops import foreign, native
+from hpcai.reduce.gradient_nest import UNCHANGED_ADVICE
+
+FLOAT_NAMES = {DTYPES[name]: name for name in ("f16", "bf16", "f32", "f64")}
+
+
+class GradientSpec(NamedTuple):
+    """What one leaf must be in every call and on all ranks. same_as: the name of an earlier leaf that is the same object."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: np.dtype
+    on_gpu: bool
+    same_as: str = ""
+
+    def __str__(self) -> str:
+        text = f"{FLOAT_NAMES[self.dtype]}{list(self.shape)}"
+        if self.on_gpu:
+            text += " on a GPU"
+        if self.same_as:
+            text += f", the same array as {self.same_as}"
+        return text
+
+
+class GradientArrays:
+    """The leaves of one call. arrays: for each leaf, an array that will hold its mean; valid after `pack` or `describe`."""
+
+    def __init__(self, names: list[str], leaves: list[Any]):
+        self.arrays = _torch_views(leaves) or leaves.copy()
+        self._names = names
+        self._leaves = leaves
+        self._same_as = _repeated(names, leaves)
+        self._borrowed: list[foreign.Borrowed] = []
+        self._copied: list[int] = []
+
+    def describe(self) -> list[GradientSpec]:
+        """Return the spec of each leaf. Raises: UsageError."""
+        return [self._convert(index) for index in range(len(self.arrays))]
+
+    def pack(self, slots: list[Any], specs: list[GradientSpec], repeated: list[int]) -> None:
+        """Copy each leaf to its slot, unless that is None. Raises: UsageError for a leaf that differs from its spec.
+
+        repeated: the indices of the specs that have `same_as`.
+        """
+        for index in sorted({*_copy_plain_arrays(slots, self.arrays), *repeated, *self._same_as}):
+            spec = self._convert(index)
+            if spec != specs[index]:
+                raise UsageError(f"{spec.name}: expected {specs[index]}, as in the first call, got {spec}; {UNCHANGED_ADVICE}")
+            if slots[index] is not None:
+                assign(slots[index], self.arrays[index])
+
+    def unpack(self, slots: list[Any]) -> None:
+        """Copy each slot that is not None to its leaf's array."""
+        for index in _copy_plain_arrays(self.arrays, slots):
+            if slots[index] is not None:
+                assign(self.arrays[index], slots[index])
+
+    def finish(self) -> list[Any] | None:
+        """Give the arrays back to their libraries. Return the new leaves; None if all have changed in place."""
+        for borrowed in self._borrowed:
+            borrowed.give_back()
+        if not self._copied:
+            return None
+        leaves = self._leaves.copy()
+        places = [leaves[index].sharding if leaves[index].committed else None for index in self._copied]
+        means = sys.modules["jax"].device_put([self.arrays[index] for index in self._copied], places)
+        for index, mean in zip(self._copied, means, strict=True):
+            leaves[index] = mean
+        return leaves
+
+    def _convert(self, index: int) -> GradientSpec:
+        """Replace a leaf in `arrays` by an array of numpy or cupy, and return its spec."""
+        name = self._names[index]
+        try:
+            array = self._array_of(index)
+        except foreign.EXPORT_ERRORS as error:
+            got = type(self._leaves[index]).__name__
+            raise UsageError(f"{name}: expected an array that can take the mean, got {got}: {one_line(error)}") from None
+        if array.dtype not in FLOAT_NAMES:
+            raise UsageError(f"{name}: expected f16, bf16, f32 or f64, got {array.dtype}; reduce it with comm.allreduce")
+        self.arrays[index] = array
+        return GradientSpec(name, array.shape, array.dtype, namespace(array) is not np, self._same_as.get(index, ""))
+
+    def _array_of(self, index: int) -> Array:
+        """Raises: one of EXPORT_ERRORS, with advice."""
+        leaf = self.arrays[index]
+        if isinstance(leaf, np.ndarray) or namespace(leaf) is not np:
+            array = leaf
+        elif _is_jax(leaf):
+            self._copied.append(index)
+            return _jax_copy(leaf)
+        elif _is_torch(leaf) and leaf.requires_grad:
+            raise TypeError("it requires a gradient; pass its .grad, or .detach()")
+        elif _is_torch(leaf) and leaf.is_cpu:
+            array = _torch_view(leaf)
+        elif foreign.is_foreign(leaf):
+            self._borrowed.append(foreign.Borrowed(leaf))
+            array = self._borrowed[-1].view
+        elif leaf is None:
+            raise TypeError("give zeros for a missing gradient")
+        elif isinstance(leaf, (int, float, np.generic)):
+            raise TypeError("a number cannot change in place; pass np.array(x), or use comm.allreduce")
+        else:
+            raise TypeError("pass arrays in dicts, lists and tuples")
+        if namespace(array) is np and not array.flags.writeable:
+            raise TypeError("it is read-only; pass a copy")
+        if (
+            0 in array.strides
+            and array.size
+            and any(n > 1 and not step for n, step in zip(array.shape, array.strides, strict=True))
+        ):
+            raise TypeError("it is broadcast, so its elements share memory; pass a contiguous copy")
+        return array
+
+
+def assign(target: Array, source: Array) -> None:
+    """target[...] = source, between any float types and devices."""
+    target[...] = to_library(source, namespace(target))
+
+
+def _copy_plain_arrays(targets: list[Any], sources: list[Any]) -> Any:
+    """Copy the pairs that are writable, contiguous numpy arrays of one shape and dtype. Return the indices of the others."""
+    copy_arrays = getattr(native.kernels(), "copy_arrays", None)
+    return range(len(targets)) if copy_arrays is None else copy_arrays(targets, sources)
+
+
+def _repeated(names: list[str], leaves: list[Any]) -> dict[int, str]:
+    """Return, for each mutable leaf that has occurred before, the name of its first occurrence."""
+    if len(set(map(id, leaves))) == len(leaves):
+        return {}
+    first_names: dict[int, str] = {}
+    repeated = {}
+    for index, (name, leaf) in enumerate(zip(names, leaves, strict=True)):
+        if first_names.setdefault(id(leaf), name) != name and not _is_jax(leaf):
+            repeated[index] = first_names[id(leaf)]
+    return repeated
+
+
+def _is_jax(leaf: Any) -> bool:
+    jax = sys.modules.get("jax")
+    return jax is not None and isinstance(leaf, jax.Array)
+
+
+def _jax_copy(leaf: Any) -> Array:
+    if isinstance(leaf, sys.modules["jax"].core.Tracer):
+        raise TypeError("call mean outside of jax.jit and jax.grad")
+    return np.array(leaf, order="C")
+
+
+def _is_torch(leaf: Any) -> bool:
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(leaf, torch.Tensor)
+
+
+def _torch_view(tensor: Any) -> Array:
+    torch = sys.modules["torch"]
+    view: Array = tensor.view(torch.int16).numpy().view(bfloat16) if tensor.dtype == torch.bfloat16 else tensor.numpy()
+    return view
+
+
+def _torch_views(leaves: list[Any]) -> list[Any] | None:
+    """Return views of all leaves, without a loop in Python, if all are CPU tensors that numpy can view; else None."""
+    if _is_torch(leaves[0]) and not leaves[0].requires_grad:
+        torch = sys.modules["torch"]
+        # Under no_grad, numpy() would take a tensor that requires a gradient.
+        with contextlib.suppress(*foreign.EXPORT_ERRORS), torch.enable_grad():
+            return list(map(torch.Tensor.numpy, leaves))
+    return None

@@ -1,0 +1,87 @@
+"""The structure of a nest of gradients. Leaves have names, such as grads['w'][0], and are numbered in their names' order."""
+
+from __future__ import annotations
+
+import enum
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from hpcai.core import nests
+from hpcai.errors import UsageError
+from hpcai.ops import native
+
+ROOT = "grads"
+
+KEY_TYPES = (str, int, float, bytes, tuple, enum.Enum)
+"""Keys of these types are spelled alike in all processes."""
+
+UNCHANGED_ADVICE = "give zeros for a missing gradient, and take another reducer for other arrays"
+
+
+class GradientNest:
+    """The structure of the first nest that a reducer got. names: of its leaves that are not None, sorted."""
+
+    def __init__(self, grads: Any):
+        """Raises: UsageError."""
+        self.names = sorted(named_leaves(grads))
+        if not self.names:
+            raise UsageError(f"{ROOT}: expected at least one array, got none; compute the gradients first")
+        self._numbers = {name: number for number, name in enumerate(self.names)}
+        self._skeleton = map_leaves(grads, lambda name, _: self._numbers[name])
+
+    def leaves(self, grads: Any) -> list[Any]:
+        """Return the leaves of a nest in the order of `names`. Raises: UsageError if it has other leaves."""
+        leaves: list[Any] = [None] * len(self.names)
+        match_nest = getattr(native.kernels(), "match_nest", None)
+        if match_nest is not None and match_nest(self._skeleton, grads, leaves):
+            return leaves
+        by_name = named_leaves(grads)
+        if by_name.keys() != self._numbers.keys():
+            name = min(by_name.keys() ^ self._numbers.keys())
+            expected, got = ("nothing", "a value") if name in by_name else ("an array", "nothing")
+            raise UsageError(f"{name}: expected {expected}, as in the first call, got {got}; {UNCHANGED_ADVICE}")
+        return [by_name[name] for name in self.names]
+
+    def with_leaves(self, leaves: list[Any], like: Any = None) -> Any:
+        """Return a new nest of these leaves, with the containers of `like`, or else of the first nest."""
+        return map_leaves(self._skeleton if like is None else like, lambda name, _: leaves[self._numbers[name]])
+
+
+def named_leaves(grads: Any) -> dict[str, Any]:
+    """Return the leaves that are not None, by name. Raises: UsageError.
+
+    >>> named_leaves({"w": [1, None], "b": 2})
+    {"grads['w'][0]": 1, "grads['b']": 2}
+    """
+    by_name = {}
+    for path, node in nests.leaves(grads):
+        for key in path:
+            if not isinstance(key, KEY_TYPES):
+                raise UsageError(f"{ROOT}: expected strings or numbers as keys, got {type(key).__name__}; use names")
+        name = nests.spelled(ROOT, path)
+        if _is_pytree(node):
+            trees = sys.modules["jax"].tree_util
+            by_name |= {name + trees.keystr(keys): leaf for keys, leaf in trees.tree_leaves_with_path(node)}
+        elif node is not None:
+            by_name[name] = node
+    return by_name
+
+
+def map_leaves(grads: Any, function: Callable[[str, Any], Any]) -> Any:
+    """Return a new nest with function(name, leaf) in place of each leaf that is not None."""
+
+    def mapped(name: str, node: Any) -> Any:
+        if not _is_pytree(node):
+            return function(name, node)
+        trees = sys.modules["jax"].tree_util
+        return trees.tree_map_with_path(lambda keys, leaf: function(name + trees.keystr(keys), leaf), node)
+
+    nodes = {path: mapped(nests.spelled(ROOT, path), node) for path, node in nests.leaves(grads) if node is not None}
+    return nests.with_leaves(grads, nodes)
+
+
+def _is_pytree(node: Any) -> bool:
+    """Return whether `node` is a container that is registered with JAX, such as a dataclass."""
+    jax = sys.modules.get("jax")
+    return jax is not None and node is not None and not jax.tree_util.all_leaves([node])

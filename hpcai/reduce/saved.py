@@ -1,0 +1,205 @@
+"""The state of a `GradientReducer` outside of its buckets: in a checkpoint, and on its way to other ranks.
+
+A rank's residuals are *spans* of the flat gradient, each with a divisor. The mean gradient is *owed* the sum, over all ranks and
+spans, of the values divided by their divisor. That sum is the same on any ranks, so it is what a resumed run keeps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from math import prod
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.comm import votes
+from hpcai.comm.communicator import Communicator
+from hpcai.core import arena
+from hpcai.core.text import one_line
+from hpcai.core.xp import Array, namespace, to_host, to_library
+from hpcai.errors import CheckpointError, UsageError
+from hpcai.reduce.bucket import BucketReducer
+from hpcai.reduce.combine import owner_chunk
+from hpcai.reduce.gradient_arrays import GradientSpec, assign
+from hpcai.reduce.gradient_means import CompressedMean
+
+FORMAT = 1
+
+MAX_ELEMENTS = 1 << 40
+"""No array in a state that is read may have more."""
+
+
+class SavedReducer(NamedTuple):
+    """One rank's state of a `GradientReducer`. All arrays are flat and in host memory.
+
+    meta: JSON, equal on all ranks. "shapes" is None if there is no state.
+    shared: arrays that are equal on all ranks, such as PowerSGD's factors.
+    own: this rank's residuals: "spans", (start, stop, divisor) for each span, and their "values", one after the other.
+    """
+
+    meta: dict[str, Any]
+    shared: dict[str, Array]
+    own: dict[str, Array]
+
+
+class ResidualSpan(NamedTuple):
+    """Residuals of the flat gradient from `start` on. The mean gradient is owed values / divisor."""
+
+    start: int
+    values: Array
+    divisor: int
+
+
+def empty(ranks: int) -> SavedReducer:
+    """Return the state of a reducer that has nothing to keep."""
+    return SavedReducer({"format": FORMAT, "ranks": ranks, "shapes": None}, {}, _stored([]))
+
+
+def of_mean(mean: CompressedMean, specs: Sequence[GradientSpec], settings: dict[str, Any], comm: Communicator) -> SavedReducer:
+    """Return a copy of this rank's state."""
+    meta = {
+        "format": FORMAT,
+        "ranks": comm.size,
+        "shapes": _shapes(specs),
+        "settings": settings,
+        "counters": [reducer.counters() for reducer in mean.reducers],
+    }
+    shared = {name: to_host(array).flatten() for name, array in _shared_arrays(mean.reducers).items()}
+    return SavedReducer(meta, shared, _stored(_live_spans(mean, comm)))
+
+
+def read(
+    meta: Mapping[str, Any], shared: Mapping[str, Array], read_own: Callable[[int], Mapping[str, Array]], comm: Communicator
+) -> SavedReducer:
+    """Return this rank's share of the state that any number of ranks have saved. Raises: CheckpointError.
+
+    Cost: reads every P-th of the old ranks' residuals, and holds one of them and their sum.
+    """
+    size = _checked_size(meta)
+    if meta["shapes"] is None:
+        return empty(comm.size)
+    old_ranks = range(comm.rank, meta["ranks"], comm.size)
+    if len(old_ranks) > 1:
+        total = np.zeros(size, np.float32)
+        for old_rank in old_ranks:
+            _add(total, _checked_spans(read_own(old_rank), size))
+        spans = [ResidualSpan(0, total, 1)]
+    else:
+        spans = [span for old_rank in old_ranks for span in _checked_spans(read_own(old_rank), size)]
+    copies = {name: np.array(array, np.float32).reshape(-1) for name, array in shared.items()}
+    return SavedReducer({**meta, "ranks": comm.size}, copies, _stored(spans))
+
+
+def require_shapes(saved: SavedReducer, specs: Sequence[GradientSpec]) -> None:
+    """Raise UsageError unless the state belongs to gradients of these names and shapes."""
+    expected = saved.meta["shapes"]
+    got = _shapes(specs)
+    for name in sorted(expected.keys() | got.keys()):
+        if expected.get(name) != got.get(name):
+            raise UsageError(
+                f"{name}: expected {expected.get(name, 'nothing')}, the shape in the reducer's restored state, "
+                f"got {got.get(name, 'nothing')}; resume with the same model, or start a new run"
+            )
+
+
+def continue_from(saved: SavedReducer, mean: CompressedMean, settings: dict[str, Any], comm: Communicator) -> None:
+    """Give the state to new buckets, whose slots hold this step's gradient. Collective.
+
+    If every rank has the same spans as before, it gets its residuals back. Otherwise what is owed is added to every rank's
+    gradient, and so to the mean; error feedback then leaves the new residuals where this layout needs them.
+    """
+    if saved.meta["settings"] == settings:
+        for reducer, counters in zip(mean.reducers, saved.meta["counters"], strict=False):
+            reducer.load_counters(counters)
+        for name, array in _shared_arrays(mean.reducers).items():
+            if name in saved.shared and saved.shared[name].size == array.size:
+                assign(array, saved.shared[name].reshape(array.shape))
+    live_spans = _live_spans(mean, comm)
+    if votes.all_true(comm, np.array_equal(_table(live_spans), saved.own["spans"])):
+        for live, stored in zip(live_spans, _spans(saved.own), strict=True):
+            assign(live.values, stored.values)
+    else:
+        mean.flat += to_library(owed(saved, mean.flat.size, comm), namespace(mean.flat))
+
+
+def owed(saved: SavedReducer, size: int, comm: Communicator) -> Array:
+    """Return what the mean gradient is owed, flat f32, on all ranks. Collective."""
+    total = np.zeros(size, np.float32)
+    _add(total, _spans(saved.own))
+    comm.allreduce(total)
+    return total
+
+
+def _live_spans(mean: CompressedMean, comm: Communicator) -> list[ResidualSpan]:
+    """Return views of all residuals that this rank can have: its own or its chunk of its node's, and those of a chunk's owner."""
+    spans = []
+    for bucket, reducer in zip(mean.buckets, mean.reducers, strict=True):
+        for part in reducer.parts:
+            if part.residual is None:
+                continue
+            start = bucket.start + part.where.start
+            chunk = part.rail_chunk(comm.layout, comm.rank) or slice(0, part.residual.size)
+            spans.append(ResidualSpan(start + chunk.start, part.residual[chunk], comm.size))
+            if part.owner_residual is not None:
+                owned = owner_chunk(comm.layout, part.residual.size, comm.rank)
+                spans.append(ResidualSpan(start + owned.start, part.owner_residual[owned], 1))
+    return [span for span in spans if span.values.size]
+
+
+def _shared_arrays(reducers: Sequence[BucketReducer]) -> dict[str, Array]:
+    return {f"{i}.{k}": array for i, reducer in enumerate(reducers) for k, array in enumerate(reducer.shared_arrays())}
+
+
+def _shapes(specs: Sequence[GradientSpec]) -> dict[str, list[int]]:
+    return {spec.name: list(spec.shape) for spec in specs}
+
+
+def _table(spans: Sequence[ResidualSpan]) -> Array:
+    return np.array([(span.start, span.start + span.values.size, span.divisor) for span in spans], np.int64).reshape(-1)
+
+
+def _stored(spans: Sequence[ResidualSpan]) -> dict[str, Array]:
+    values = np.concatenate([np.empty(0, np.float32), *(to_host(span.values) for span in spans)], dtype=np.float32)
+    return {"spans": _table(spans), "values": values}
+
+
+def _spans(own: Mapping[str, Array]) -> Iterator[ResidualSpan]:
+    offset = 0
+    for start, stop, divisor in own["spans"].reshape(-1, 3).tolist():
+        yield ResidualSpan(start, own["values"][offset : offset + stop - start], divisor)
+        offset += stop - start
+
+
+def _add(total: Array, spans: Iterator[ResidualSpan]) -> None:
+    for start, values, divisor in spans:
+        total[start : start + values.size] += values / np.float32(divisor)
+
+
+def _checked_size(meta: Mapping[str, Any]) -> int:
+    """Return the length of the flat gradient that `meta` describes. Raises: CheckpointError."""
+    try:
+        if meta["format"] != FORMAT:
+            raise CheckpointError(f"expected a reducer's state of format {FORMAT}, got {meta['format']!r}; use a newer hpcai")
+        if type(meta["ranks"]) is not int or meta["ranks"] < 1:
+            raise ValueError(f"{meta['ranks']!r} ranks")
+        if meta["shapes"] is None:
+            return 0
+        if not isinstance(meta["settings"], dict) or not isinstance(meta["counters"], list):
+            raise ValueError("no settings or counters")
+        if not all(0 <= prod(shape) <= MAX_ELEMENTS for shape in meta["shapes"].values()):
+            raise ValueError("an impossible shape")
+        return arena.layout(meta["shapes"]).size
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise CheckpointError(f"expected the state of a GradientReducer, got a damaged one: {one_line(error)}") from None
+
+
+def _checked_spans(own: Mapping[str, Array], size: int) -> Iterator[ResidualSpan]:
+    """Return the spans of one rank. Raises: CheckpointError unless they fit a flat gradient of this size."""
+    table = np.asarray(own.get("spans", [0]), np.int64)
+    values = np.asarray(own.get("values", []), np.float32).reshape(-1)
+    if table.size % 3 == 0:
+        starts, stops, divisors = table.reshape(-1, 3).T
+        are_inside = np.all((starts >= 0) & (starts <= stops) & (stops <= size) & (divisors > 0))
+        if are_inside and (stops - starts).sum() == values.size:
+            return _spans({"spans": table, "values": values})
+    raise CheckpointError(f"expected a reducer's residuals within {size} elements, got damaged ones; use an older checkpoint")
