@@ -1,51 +1,94 @@
-"""`python -m hpcai` lists the commands. It imports none of them, so it starts neither MPI nor numpy."""
+"""`hpcai COMMAND` and `python -m hpcai COMMAND` run a command as `python -m hpcai.COMMAND` does.
+
+Without a command they list the commands, which starts neither MPI nor numpy.
+"""
 
 from __future__ import annotations
 
+import builtins
+import runpy
 import sys
+import types
 from collections.abc import Sequence
 
+from hpcai.core import commands
+from hpcai.core.commands import COMMANDS
+from hpcai.core.importing import is_first_rank
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.core.version import __version__
+from hpcai.errors import UsageError
 
-COMMANDS = {
-    "train": "train a model",
-    "data": "inspect, verify and shard data sets in files; train a tokenizer",
-    "predict": "predict all rows of a data set with a checkpoint",
-    "generate": "continue a prompt with a language model",
-    "recommend": "learn which items users click, on sharded embedding tables",
-    "serve": "answer HTTP requests from a checkpoint",
-    "shrink": "prune or quantise a checkpoint",
-    "export": "convert a model to or from another library's format",
-    "registry": "keep signed versions of models in a folder",
-    "report": "show how runs went, as HTML or text",
-    "monitor": "write configuration for Prometheus and Grafana",
-    "submit": "write and submit a batch script for Slurm or PBS",
-    "stage": "copy the Python environment to the nodes' own disks",
-    "doctor": "check and tune MPI, memory and kernels on this machine",
-    "bench": "compare hpcai with this site's MPI, or forecast a step on more nodes",
-    "coupling": "print the folder of the C header and the Fortran module for solvers",
-    "torch": "run a PyTorch program over MPI unchanged",
-    "torch.horovod": "run a Horovod program unchanged",
-}
+HELP = ("help", "-h", "--help")
+
+_replaced_mains: list[types.ModuleType] = []
+"""Keeps the first __main__ alive, whose code is still running."""
 
 
-def main(arguments: Sequence[str]) -> int:
-    """Print the commands or the version, and return the exit code: 2 for an argument that is not understood."""
-    if not arguments or arguments[0] in ("-h", "--help"):
-        print(f"hpcai {__version__}: distributed training with MPI\n")
-        for name, purpose in COMMANDS.items():
-            print(f"  python -m hpcai.{name:<15}{purpose}")
-        print("\n--help lists a command's options. To run a command on N ranks, put mpirun -n N before it.")
+def script() -> int:
+    """The entry point of the console script `hpcai`."""
+    if not sys.flags.safe_path:
+        del sys.path[0]  # the script's folder
+        commands.add_working_folder()
+    return main(sys.argv[1:], "hpcai")
+
+
+def main(arguments: Sequence[str], prefix: str = "python -m hpcai") -> int:
+    """Run the command that the first argument names, and return the exit code. A command may also raise SystemExit.
+
+    prefix: what the user has typed before the arguments.
+    """
+    asks_help = not arguments or arguments[0] in HELP
+    words = [word for word in arguments if word not in HELP] if asks_help else list(arguments)
+    if not words:
+        if is_first_rank():
+            print(_overview(prefix))
         return 0
-    if arguments[0] == "--version":
+    name, *rest = words
+    if name == "--version":
         print(f"hpcai {__version__}")
         return 0
-    word = arguments[0]
-    hint = "" if word in COMMANDS else did_you_mean(word, COMMANDS)
-    advice = f"run python -m hpcai.{word}, with a dot" if word in COMMANDS else "python -m hpcai lists the commands"
-    print(f"hpcai: error: expected no argument, got {short_repr(word)}{hint}; {advice}", file=sys.stderr)
-    return 2
+    if name not in COMMANDS:
+        return _refuse(name, prefix)
+    commands.invocation = commands.Invocation(prefix, f"hpcai.{name}")
+    _run_module(commands.invocation.module, [*rest, "--help"] if asks_help else rest)
+    return 0
+
+
+def _run_module(module: str, arguments: Sequence[str]) -> None:
+    """Run a module by the function that `python -m` calls, so that it finds the same sys.argv and __main__.
+
+    runpy.run_module would restore both at its end, before the exit functions and threads of a user's program have run.
+    """
+    fresh = types.ModuleType("__main__")
+    vars(fresh).update(__builtins__=builtins)
+    _replaced_mains.append(sys.modules["__main__"])
+    sys.modules["__main__"] = fresh
+    sys.argv = ["-m", *arguments]
+    runpy._run_module_as_main(module)  # type: ignore[attr-defined]
+
+
+def _overview(prefix: str) -> str:
+    lines = [
+        f"hpcai {__version__}: distributed training with MPI",
+        "",
+        f"usage: [mpirun -n RANKS] {prefix} COMMAND [OPTIONS]",
+        "",
+        *(f"  {name:<15}{purpose}" for name, purpose in COMMANDS.items()),
+        "",
+        f"{prefix} help COMMAND shows a command's options. python -m hpcai.COMMAND runs the same command.",
+    ]
+    return "\n".join(lines)
+
+
+def _refuse(word: str, prefix: str) -> int:
+    """Say once in a job that there is no such command, and return the exit code."""
+    from hpcai.comm.launch import launcher, mismatch  # here, since the list of commands needs neither
+
+    hint = did_you_mean(word.removeprefix("hpcai."), COMMANDS)
+    if mismatch.takes_turn(launcher.launch(), everywhere=True):
+        message = f"expected a command, got {short_repr(word)}{hint}; {prefix} --help lists the commands"
+        print(f"hpcai: error: {message}", file=sys.stderr, flush=True)
+    return UsageError.exit_code
 
 
 if __name__ == "__main__":

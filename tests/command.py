@@ -10,6 +10,7 @@ import stat
 import subprocess
 import sys
 import time
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,17 @@ def environment(**more):
 def folder_of_launchers():
     """Return a private TMPDIR: Open MPI's launcher fails on a folder left by a killed launcher with the same process ID."""
     return owned.folder("launchers")
+
+
+@functools.cache
+def console_script():
+    """Return a script `hpcai` as pip writes it from pyproject.toml, since an environment that is older than the script has none."""
+    project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
+    module, function = project["scripts"]["hpcai"].split(":")
+    path = owned.folder("scripts") / "hpcai"
+    path.write_text(f"#!{sys.executable}\nimport sys\nfrom {module} import {function}\nsys.exit({function}())\n")
+    path.chmod(stat.S_IRWXU)
+    return path
 
 
 def pretend(monkeypatch, folder, **programs):

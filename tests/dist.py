@@ -147,7 +147,7 @@ def make_wheel(python, tree, folder, to):
     expected = {str(path.relative_to(tree)) for path in files(tree / "hpcai")}
     expected |= {f"hpcai/{path.relative_to(tree)}" for part in ("cuda", "include") for path in files(tree / "kernels" / part)}
     expected |= {f"{data}/data/share/hpcai/{path.relative_to(tree)}" for name in SHARED for path in (tree / name).iterdir()}
-    expected |= {f"{about}/{name}" for name in ("METADATA", "WHEEL", "RECORD", "top_level.txt")}
+    expected |= {f"{about}/{name}" for name in ("METADATA", "WHEEL", "RECORD", "top_level.txt", "entry_points.txt")}
     expected |= {f"{about}/licenses/{name}" for name in ("LICENSE", "hpcai/data/digits.LICENSE")}
     same(wheel.name, names, expected | set(kernels))
     wheel.replace(to / wheel.name)
@@ -164,7 +164,7 @@ def try_wheel(python, wheel, folder):
     here = folder / "here"
     here.mkdir()
     path = {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}"}
-    output = run("mpirun", "-n", "2", "python", "-m", "hpcai.train", "--steps", STEPS, cwd=here, env=path, timeout=120)
+    output = run("mpirun", "-n", "2", folder / "bin/hpcai", "train", "--steps", STEPS, cwd=here, env=path, timeout=120)
     trained(output, "kernels are not built" not in output and (here / "runs/digits-mlp/summary.json").is_file())
     submit = (
         "python",
@@ -187,9 +187,12 @@ def try_wheel(python, wheel, folder):
     site = str(folder / "share/hpcai/slurm/site.sh")
     trained(output, (here / "by-script/summary.json").is_file() and site in (here / "train.sbatch").read_text())
     say(f"{wheel.name} trains on 2 ranks, by mpirun and by a batch script from a staged copy")
-    for command in re.findall(r"^  python -m (hpcai\.\w+) ", run("python", "-m", "hpcai", cwd=here, env=path), re.MULTILINE):
-        if command not in NEED_EXTRAS:
-            run("python", "-m", command, "--help", cwd=here, env=path, timeout=120)
+    listed = re.findall(r"^  (\w+) ", run(folder / "bin/hpcai", cwd=here, env=path), re.MULTILINE)
+    if "train" not in listed:
+        raise SystemExit(f"expected train among the commands, got {listed}")
+    for command in listed:
+        if f"hpcai.{command}" not in NEED_EXTRAS:
+            run(folder / "bin/hpcai", "help", command, cwd=here, env=path, timeout=120)
     say("each command starts")
 
 

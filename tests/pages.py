@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.command import environment
+from tests.command import console_script, environment
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
@@ -76,9 +76,9 @@ def run_page(path, folder):
 
 
 def with_this_python():
-    """Return an environment in which `python` and `mpirun` are this Python's, and hpcai is this tree's, warnings being errors."""
+    """Return an environment in which `python`, `hpcai` and `mpirun` are this Python's, and hpcai is this tree's, warnings being errors."""
     paths = {
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PATH": f"{Path(sys.executable).parent}:{console_script().parent}:{os.environ['PATH']}",
         "PYTHONPATH": f"{ROOT}:{os.environ.get('PYTHONPATH', '')}",
     }
     return environment(**paths, EXAMPLES=str(ROOT / "examples"))

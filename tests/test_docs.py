@@ -173,6 +173,8 @@ def test_pages_name_no_option_that_there_is_not():
         "config",
         "print-config",
         "help",
+        "help-all",
+        "version",
         "encrypt",
     }
     known |= {*OTHERS, *(name.replace("_", "-") for name in (*METHODS, *METHOD_OPTIONS))}

@@ -21,7 +21,7 @@ Arguments = Sequence[str]
 
 def asks_help(arguments: Arguments) -> bool:
     """Return whether the arguments ask for help."""
-    return bool({"-h", "--help"} & {*arguments})
+    return bool({"-h", "--help", "--help-all"} & {*arguments})
 
 
 def run_main(

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
+from hpcai.core.commands import as_typed
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
 
@@ -38,7 +39,7 @@ class Parser(argparse.ArgumentParser):
 
     def __init__(self, prog: str, description: str | None):
         super().__init__(
-            prog=prog, description=description, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
+            prog=as_typed(prog), description=description, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
         )
 
     def add_encrypt(self) -> None:
@@ -158,7 +159,7 @@ def argument(reader: Reader) -> Reader:
 def usage_error(prog: str, message: str, help_flag: str = "--help") -> UsageError:
     """Return a UsageError whose message is one printable line. help_flag: the flag that lists all options."""
     printable = "".join(character if character.isprintable() else " " for character in message)
-    return UsageError(f"{' '.join(printable.split())[:LONGEST_MESSAGE]} (python -m {prog} {help_flag} lists the options)")
+    return UsageError(f"{' '.join(printable.split())[:LONGEST_MESSAGE]} ({as_typed(prog)} {help_flag} lists the options)")
 
 
 def shown_all(words: Sequence[str]) -> str:

@@ -3,6 +3,8 @@
 import argparse
 from pathlib import Path
 
+from hpcai.core.commands import as_typed
+
 if __name__ == "__main__":
-    argparse.ArgumentParser("python -m hpcai.coupling", description=__doc__).parse_args()
+    argparse.ArgumentParser(as_typed("hpcai.coupling"), description=__doc__).parse_args()
     print(Path(__file__).parent)

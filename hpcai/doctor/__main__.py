@@ -74,12 +74,22 @@ def _parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, list[st
     parser.add_argument("--strategy", action="store_true", help="predict a training step for each --strategy of hpcai.train")
     with contextlib.redirect_stdout(sys.stdout if launch().rank == 0 else io.StringIO()):  # --help
         args, training = parser.parse_known_args(arguments)
+        if training and (args.compress or args.strategy):
+            _print_if_asked(training)
     if training and not (args.compress or args.strategy):
         hint = parser.suggest_option(training[0])
         parser.error(f"unknown: {' '.join(training)}{hint} (options of hpcai.train follow --compress or --strategy)")
     if args.largest and not args.tune:
         parser.error("--largest bounds what --tune measures; give that too")
     return args, training
+
+
+def _print_if_asked(training: Sequence[str]) -> None:
+    """Print and exit if the options of training ask only for text, as --help-all does."""
+    from hpcai.train.options import parser
+
+    if parser.only_prints(training):
+        parser.parse(training)
 
 
 def report(comm: Communicator) -> int:

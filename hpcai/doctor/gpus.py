@@ -33,6 +33,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.comm.launch.naming import host_list
 from hpcai.comm.protocols import is_encrypted
 from hpcai.comm.transport.mpi import library
+from hpcai.core import commands
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array, to_host
 from hpcai.doctor import trial_job
@@ -158,7 +159,7 @@ def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
         return {"why": "no launcher here is known to start a trial"}
     try:
         process = subprocess.Popen(
-            [*launcher, sys.executable, "-m", "hpcai.doctor.gpus", path],
+            [*launcher, *commands.python(), "-m", "hpcai.doctor.gpus", path],
             env=trial_job.environment(launched_by, hosts, os.environ),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from typing import Any
+
+from hpcai.core import commands
 
 CORETYPE = "OPENBLAS_CORETYPE"
 """The environment variable that overrides OpenBLAS's choice of a kernel."""
@@ -66,7 +67,7 @@ def describe_unpinned() -> str:
     """Return `describe()` as it would be without OPENBLAS_CORETYPE. Cost: 0.2 s, to start another Python."""
     program = f"from {__name__} import describe; print(describe())"
     environment = {name: value for name, value in os.environ.items() if name != CORETYPE}
-    process = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, timeout=60)
+    process = subprocess.run([*commands.python(), "-c", program], env=environment, capture_output=True, text=True, timeout=60)
     return process.stdout.strip()
 
 

@@ -50,7 +50,8 @@ def remedy() -> str:
         return f"their build failed with {note.read_text(encoding='utf-8')}; correct that and reinstall"
     for folder in (Path(entry).absolute() / "hpcai" for entry in sys.path):
         if folder != package and any(folder.glob("_native*.so")):
-            return f"the package in {folder} has them: start Python in another folder than {package.parent}"
+            advice = f"start Python in another folder than {package.parent}, or use the command hpcai"
+            return f"the package in {folder} has them: {advice}"
     return "reinstall with a C++17 compiler"
 
 

@@ -6,11 +6,11 @@ import contextlib
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from hpcai.core import commands
 from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.stage import archive, contents, node
@@ -76,7 +76,7 @@ def _stage(disk: Path, installation: contents.Installation, launcher: NodeLaunch
 
 def _ask_nodes(launcher: NodeLauncher, request: NodeRequest) -> list[NodeAnswer]:
     """Return the answer of each node. Raises: HpcaiError if one fails or does not answer."""
-    done = _run([*launcher.words, sys.executable, "-m", node.__name__, json.dumps(request)])
+    done = _run([*launcher.words, *commands.python(), "-m", node.__name__, json.dumps(request)])
     lines = [line.partition(node.MARK)[2] for line in done.stdout.splitlines() if node.MARK in line]
     answers = sorted(NodeAnswer(*json.loads(line)) for line in lines)
     if failed := [answer for answer in answers if answer.error]:

@@ -22,7 +22,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.core import environment, files
+from hpcai.core import commands, environment, files
 from hpcai.core.arguments import Parser, local_path, whole_number
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
@@ -145,12 +145,14 @@ def _training(args: argparse.Namespace, training: list[str]) -> _Submission:
 
 
 def _program(args: argparse.Namespace, command: list[str]) -> _Submission:
+    if command[0] == "hpcai":  # run by the job's Python, which may be a staged copy or in a container
+        command = ["-m", *command]
     name = checks.program_name(command)
     folder = Path(args.log_dir or f"runs/{name}").absolute()
     notes = []
     if name == "hpcai.train" and not any(word.partition("=")[0] == "--resume" for word in command):
         command = [*command, "--resume", "auto"]  # or each allocation would begin afresh
-        notes.append("--resume auto is added; leave out -m hpcai.train, and its options are checked before the job is queued")
+        notes.append("--resume auto is added; give only the options after --, and they are checked before the job is queued")
     job, gpu_notes = _with_gpus(_job(args, command, folder, None, sweep.program_flags(args.sweep)), [])
     text = script.program(job)
     checks.check_program(folder, args.time, args.signal_seconds)
@@ -192,6 +194,8 @@ def _submit(args: argparse.Namespace, words: list[str]) -> int:
         scheduler.require()
     prepare = _program if _is_program(words) else _training
     submission = prepare(args, words)
+    if commands.is_shadowed():
+        _say(f"warning: the job's Python will import {Path('hpcai').absolute()}, not this hpcai; submit from another folder")
     if args.dry_run:
         _print(submission.text)
         return 0

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from hpcai import released
 from hpcai.comm import rank_failure
+from hpcai.core.commands import COMMANDS, module_of
 from hpcai.core.text import did_you_mean
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.data import sharding, sources
@@ -106,8 +107,12 @@ def program_name(command: Sequence[str]) -> str:
         raise UsageError(f"expected a program after --, got the launcher {first!r}; the job adds it, so write -- FILE.py")
     if re.fullmatch(r"python[\d.]*", Path(first).name) and command[1:] and (command[1] == "-m" or command[1].endswith(".py")):
         return program_name(command[1:])
+    module, arguments = module_of(command)
+    if module == "hpcai":
+        word = arguments[0] if arguments else ""
+        hint = did_you_mean(word, COMMANDS)
+        raise UsageError(f"expected a command after hpcai, got {word!r}{hint}; hpcai --help lists the commands")
     if first == "-m":
-        module = command[1] if len(command) > 1 else ""
         if not re.fullmatch(r"\w[\w.-]*", module):
             raise UsageError(f"expected a module after -m, got {module!r}; write -- -m package.module")
         package, _, name = module.partition(".")
@@ -120,7 +125,7 @@ def program_name(command: Sequence[str]) -> str:
             f"expected an existing FILE.py, an executable, -m MODULE or options of hpcai.train after --, got {first!r}; "
             "check the path and chmod +x, and write ./NAME for an executable in this folder"
         )
-    return Path(first).stem
+    return module or Path(first).stem
 
 
 def check_program(folder: Path, time: str, lead_s: int) -> None:

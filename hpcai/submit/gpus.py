@@ -11,6 +11,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from hpcai.core.commands import module_of
 from hpcai.errors import UsageError
 
 MODULES = ("hpcai.train", "hpcai.bench")
@@ -54,7 +55,7 @@ def takes_device(command: Sequence[str]) -> bool:
 
     It does for MODULES, unless the user's own model, which may choose a device itself, is trained.
     """
-    if _module(command)[0] not in MODULES:
+    if module_of(command)[0] not in MODULES:
         return False
     given = _given(command)
     if "device" in given or "model" not in given:
@@ -69,16 +70,9 @@ def given_device(command: Sequence[str]) -> str | None:
     return _given(command).get("device")
 
 
-def _module(command: Sequence[str]) -> tuple[str, Sequence[str]]:
-    """Return the module after -m or `python -m`, and its arguments."""
-    if command and re.fullmatch(r"python[\d.]*", os.path.basename(command[0])):
-        command = command[1:]
-    return (command[1], command[2:]) if command[1:] and command[0] == "-m" else ("", ())
-
-
 def _given(command: Sequence[str]) -> dict[str, Any]:
     """Return at least the given device and model by name. Raises: UsageError for invalid options of training."""
-    module, words = _module(command)
+    module, words = module_of(command)
     given: dict[str, str] = {}
     if module == "hpcai.train":
         variables = {name: os.environ.get(f"HPCAI_{name.upper()}") for name in ("config", "device", "model")}

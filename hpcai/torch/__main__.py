@@ -66,7 +66,7 @@ def _raise(error: HpcaiError) -> None:
 def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Return the options, with the program as `program`. With --help, rank 0 prints the help. Raises: UsageError."""
     parser = Parser(NAME, __doc__)
-    parser.usage = f"python -m {NAME} [OPTIONS] (PROGRAM.py | -m MODULE) [ARGUMENTS]"
+    parser.usage = f"{parser.prog} [OPTIONS] (PROGRAM.py | -m MODULE) [ARGUMENTS]"
     add = parser.add_argument
     add("-m", dest="is_module", action="store_true", help="the program is a module, as for python -m")
     add("--compress", metavar="NAME", help="compress the gradients of every DDP model: bf16, int8, topk:0.01, powersgd:4 ...")

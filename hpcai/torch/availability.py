@@ -7,18 +7,25 @@ import sys
 import time
 
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import commands
 from hpcai.errors import LaunchError
 
 MISSING = "expected PyTorch, which this Python does not have: pip install torch"
 COMMANDS = ("hpcai.torch", "hpcai.torch.horovod")
 
 
+def _starting_module() -> str:
+    """Return the module that is about to run as the program, while Python imports the packages above it; else an empty text."""
+    if sys.argv[:1] != ["-m"]:
+        return ""
+    return commands.invocation.module if commands.invocation else sys.orig_argv[-len(sys.argv)]
+
+
 def _require_torch() -> None:
     """Without PyTorch, end the commands of this package, and raise ModuleNotFoundError in programs."""
     if importlib.util.find_spec("torch") is not None:
         return
-    # While Python imports the packages above the module of -m, argv[0] is "-m".
-    if sys.argv[:1] == ["-m"] and (command := sys.orig_argv[-len(sys.argv)]) in COMMANDS:
+    if (command := _starting_module()) in COMMANDS:
         if launch().rank == 0:
             print(f"{command}: error: {MISSING}", file=sys.stderr, flush=True)
         else:

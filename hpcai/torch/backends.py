@@ -29,6 +29,7 @@ from torch.distributed import distributed_c10d
 from hpcai.comm.launch import identity
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import log
+from hpcai.core.commands import as_typed
 from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch import start
@@ -231,4 +232,4 @@ def _announce(asked: str, carrier: str, arguments: dict[str, Any]) -> None:
 
 def command(ranks: int, options: str = "") -> str:
     """Return the command that runs a program over hpcai."""
-    return f"mpirun -n {ranks} python -m hpcai.torch {options}PROGRAM.py ARGUMENTS"
+    return f"mpirun -n {ranks} {as_typed('hpcai.torch')} {options}PROGRAM.py ARGUMENTS"

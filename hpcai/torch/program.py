@@ -105,8 +105,8 @@ class UserProgram(NamedTuple):
 def _run_path(path: str, main: types.ModuleType) -> None:
     """Run a script, a compiled script, or a folder or archive with a __main__.py, in this module."""
     is_archive = pkgutil.get_importer(path) is not None
-    if not sys.flags.safe_path:
-        del sys.path[0]  # the working directory, which `python -m` has put there
+    if not sys.flags.safe_path and os.getcwd() in sys.path:
+        sys.path.remove(os.getcwd())  # `python -m` or `hpcai` has put it there
     sys.path.insert(0, path if is_archive else os.path.dirname(os.path.realpath(path)))
     if is_archive:
         runpy._run_module_as_main("__main__", alter_argv=False)  # type: ignore[attr-defined]

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
+from hpcai.core.commands import as_typed
 from hpcai.data.options import ADVICE
 from hpcai.errors import DataError
 from hpcai.train.options import parser
@@ -34,7 +35,7 @@ def _train(comm: Communicator, arguments: Sequence[str]) -> None:
         if advises:
             launcher = f"mpirun -n {comm.size} " * (comm.size > 1)
             error.args = (
-                f"{problems}This command reads the table: {launcher}python -m hpcai.train {shlex.join(arguments)} {more}",
+                f"{problems}This command reads the table: {launcher}{as_typed('hpcai.train')} {shlex.join(arguments)} {more}",
             )
         raise
 

@@ -53,6 +53,8 @@ def test_a_sweep_has_a_limit_of_tasks(capsys, words):
         ("-- mpirun -n 2 python mine.py", "got the launcher 'mpirun'"),
         ("-- digits", "got 'digits'"),
         ("-- -m", "expected a module"),
+        ("-- hpcai trian", "got 'trian' (is train meant?)"),
+        ("-- hpcai", "expected a command after hpcai"),
         ("-- mine.py a\nb", "the program's command line has"),
         ("--max-parallel=2 -- mine.py", "expected a sweep"),
         ("--sweep=a=1 --sweep=a=2 -- mine.py", "got 'a' twice"),
@@ -113,6 +115,23 @@ def test_the_trainer_as_a_program_resumes_in_each_allocation(capsys, own, added)
     code, out, _ = run(capsys, "--dry-run", "--", "-m", "hpcai.train", "--epochs", "50", *own)
     assert code == 0
     assert f"options=({' '.join(['-m hpcai.train --epochs 50', *own])}{added})" in out
+
+
+@pytest.mark.parametrize(
+    "typed, in_job",
+    [
+        ("hpcai train", "-m hpcai train"),
+        ("-m hpcai train", "-m hpcai train"),
+        ("python -m hpcai train", "python -m hpcai train"),
+        ("./hpcai train", "./hpcai train"),
+    ],
+)
+def test_the_trainer_is_recognized_however_it_is_written(capsys, tmp_path, typed, in_job):
+    (tmp_path / "hpcai").touch(mode=0o700)
+    code, out, _ = run(capsys, "--dry-run", "--gpus-per-rank", "1", "--", *typed.split(), "--epochs", "50")
+    assert code == 0
+    assert f"options=({in_job} --epochs 50 --resume auto --device cuda)" in out
+    assert "runs/hpcai.train" in out
 
 
 def test_a_misspelled_command_of_hpcai_is_refused(capsys):

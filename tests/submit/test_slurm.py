@@ -1,6 +1,7 @@
 """hpcai on a real Slurm, which is started here: three nodes in namespaces of one machine, under the MPI that lies beside this Python."""
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -12,8 +13,9 @@ import pytest
 
 from hpcai.submit import allocation
 from hpcai.train.checkpoints import resume
-from tests.command import MPIRUN, environment
+from tests.command import MPIRUN, console_script, environment
 from tests.submit.slurm_cluster import Cluster, refused, wait_for
+from tests.test_main import MODEL, add_checkout
 
 ROOT = Path(__file__).parents[2]
 OPEN_MPI = MPIRUN.exists() and "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
@@ -269,3 +271,15 @@ def test_ranks_are_bound_to_their_share_of_the_cores(tmp_path):
             assert len({cpu for cpus in bound for cpu in cpus}) == seen.cores // ranks * ranks, out
     finally:
         cluster.close()
+
+
+def test_srun_starts_the_console_script_in_a_folder_with_a_checkout(slurm, tmp_path):
+    add_checkout(tmp_path)
+    (tmp_path / "mine.py").write_text(MODEL)
+    srun = next(iter(LAUNCHERS.values())).split()
+    variables = environment(PYTHONPATH=str(ROOT), PATH=f"{console_script().parent}:{os.environ['PATH']}")
+    done = slurm.run(
+        *srun, "-N2", "-n2", "hpcai", "train", "--model", "mine:make", "--steps", "2", env=variables, cwd=tmp_path, limit=150
+    )
+    assert done.returncode == 0, done.stderr
+    assert json.loads((tmp_path / "runs/digits-make/summary.json").read_text())["ranks"] == 2

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment
+from hpcai.core.commands import module_of
 from hpcai.errors import UsageError
 
 LAUNCHERS = ("mpirun", "mpiexec", "prterun", "orterun")
@@ -146,4 +147,6 @@ def _name(words: list[str]) -> str:
             words = words[1 if value.startswith("-") or shutil.which(value) else 2 :]
     if words and re.fullmatch(r"python[0-9.]*", os.path.basename(words[0])) and "-c" not in words[1:2]:
         words = [word for word in words[1:] if not word.startswith("-")] or words
+    if words and os.path.basename(words[0]) == "hpcai":
+        return module_of(words)[0]
     return os.path.basename(words[0]).removesuffix(".py") if words else ""

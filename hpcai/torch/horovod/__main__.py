@@ -10,7 +10,9 @@ from importlib.util import module_from_spec
 from typing import Any
 
 from hpcai.comm import job
+from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog.timeouts import ENDLESS_S
+from hpcai.core.commands import as_typed
 from hpcai.core.text import counted
 from hpcai.errors import UsageError
 from hpcai.torch import ending, horovod
@@ -59,7 +61,7 @@ def run(
     if (ranks := num_proc or np or world.size) != world.size:
         error = UsageError(
             f"horovod.run asks for {counted(ranks, 'rank')}, but MPI started {world.size}: "
-            f"start with mpirun -n {ranks} python -m {horovod.__name__} PROGRAM.py"
+            f"start with mpirun -n {ranks} {as_typed(horovod.__name__)} PROGRAM.py"
         )
         error.everywhere = True
         raise error
@@ -69,10 +71,15 @@ def run(
         return job.init().allgather_object(output)
 
 
+def _print_help() -> None:
+    if launch().rank == 0:
+        print(f"usage: {as_typed(horovod.__name__)} (PROGRAM.py | -m MODULE) [ARGUMENTS]\n\n{__doc__}")
+
+
 def _program(words: Sequence[str]) -> UserProgram:
     is_module = words[:1] == ["-m"]
     if len(words) <= is_module or not (is_module or os.path.exists(words[0])):
-        error = UsageError(f"expected python -m {horovod.__name__} PROGRAM.py ARGUMENTS; got {' '.join(words) or 'no program'}")
+        error = UsageError(f"expected {as_typed(horovod.__name__)} PROGRAM.py ARGUMENTS; got {' '.join(words) or 'no program'}")
         error.everywhere = True
         raise error
     name, *arguments = words[1:] if is_module else words
@@ -80,6 +87,9 @@ def _program(words: Sequence[str]) -> UserProgram:
 
 
 if __name__ == "__main__":
-    job.init()
-    with ending.supervised():
-        main()
+    if sys.argv[1:2] in (["-h"], ["--help"]):
+        _print_help()
+    else:
+        job.init()
+        with ending.supervised():
+            main()

@@ -12,6 +12,7 @@ from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership, run_and_agree
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import commands
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RankFailed, RanksLost
 from hpcai.train.elastic import newcomers
@@ -22,6 +23,8 @@ from hpcai.train.replica import Replica
 def main() -> int:
     """Join the running run, and return the exit code that all ranks return."""
     handlers.ignore((signal.SIGUSR1, signal.SIGTERM))  # the other ranks handle signals for all; this rank is not ready yet
+    if commands.is_shadowed():  # Python was started without the working folder, which may have the user's model
+        commands.add_working_folder()
     timeouts.survive_timeouts()
     transport = job.merge_with_parents()
     given_up = list[RankFailed]()

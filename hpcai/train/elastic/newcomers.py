@@ -5,13 +5,13 @@ Rank 0 sends a replacement the options and the progress, and a new rank the data
 
 from __future__ import annotations
 
-import sys
 import time
 from typing import Any, NamedTuple
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.rank_failure import run_and_agree
+from hpcai.core import commands
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import LaunchError, RankFailed
@@ -62,7 +62,7 @@ def spawn_ranks(training: Training) -> bool:
         return False
     try:
         larger = transport.grow(
-            training.membership.target_size - training.comm.size, [sys.executable, "-m", "hpcai.train.elastic.join"]
+            training.membership.target_size - training.comm.size, [*commands.python(), "-m", "hpcai.train.elastic.join"]
         )
     except (RankFailed, LaunchError) as error:
         failure = str(error)

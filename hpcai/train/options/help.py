@@ -14,8 +14,6 @@ from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.train.options import readers
 from hpcai.train.options.options import GROUPS, RENAMED, Options, flag
 
-USAGE = "[mpirun -n RANKS] hpcai train [--OPTION VALUE ...]"
-
 DESCRIPTION = """Train a model on all ranks that the launcher started; by default synchronously and data-parallel:
 
   mpirun -n 4 hpcai train --data fashion-mnist --model cnn --epochs 5"""
@@ -87,7 +85,7 @@ class Flags(Parser):
 
     def __init__(self, readers_by_name: Mapping[str, Reader]):
         super().__init__("hpcai.train", f"{DESCRIPTION}\n\n{SOURCES_OF_VALUES}")
-        self.usage = USAGE
+        self.usage = f"[mpirun -n RANKS] {self.prog} [--OPTION VALUE ...]"
         self._option_string_actions["--help"].help = "show the most common options and exit"
         self.add_argument("--help-all", action=_PrintAll, nargs=0, default=argparse.SUPPRESS, help="show all options and exit")
         self.add_argument("--config", action="append", metavar="FILE", help="YAML file of options; if repeated, later files win")
@@ -105,11 +103,11 @@ class Flags(Parser):
 
     def format_help(self) -> str:
         """Return the page of --help."""
-        lines = [f"usage: {USAGE}", "", DESCRIPTION]
+        lines = [f"usage: {self.usage}", "", DESCRIPTION]
         for heading, summaries in COMMON.items():
             lines += ["", f"{heading}:"]
             lines += [self._describe(name, summary) for name, summary in summaries.items()]
-        lines += ["", f"hpcai train --help-all lists all {len(dataclasses.fields(Options))} options, by group."]
+        lines += ["", f"{self.prog} --help-all lists all {len(dataclasses.fields(Options))} options, by group."]
         return "\n".join(lines) + "\n"
 
     def _describe(self, name: str, summary: str) -> str:

@@ -15,7 +15,8 @@ from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.ops import native
 from hpcai.train.checkpoints import resume
 from hpcai.train.elastic import join
-from tests.command import children, start, trains, wait_for
+from tests.command import children, console_script, end, start, trains, wait_for
+from tests.test_main import MODEL, PACKAGE, add_checkout
 from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck, ulfm
 
 
@@ -141,6 +142,30 @@ def test_a_signal_to_leave_survives_a_failure_and_reaches_new_ranks(tmp_path):
     assert process.returncode == 85, err
     assert "asked to leave" in err
     assert resume.newest(tmp_path / "run")
+
+
+@ulfm
+def test_a_new_rank_of_the_script_finds_the_model_and_not_the_checkout_beside_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    add_checkout(tmp_path)
+    (tmp_path / "mine.py").write_text(MODEL)
+    flags = ["--model", "mine:make", "--elastic", "grow", "--run-dir", "run", "--epochs", "100000", "--checkpoint-steps", "0"]
+    launcher = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"]
+    errors = tmp_path / "errors"
+    program = (console_script(), "train")
+    process = start(3, *flags, program=program, launcher=launcher, errors=errors, PYTHONPATH=str(PACKAGE.parent))
+    try:
+        wait_for(lambda: trains(tmp_path / "run"))
+        first, _, last = sorted(children(process, b"mine:make"))
+        os.kill(last, signal.SIGKILL)
+        wait_for(lambda: "recover" in (tmp_path / "run/events.jsonl").read_text())
+        os.kill(first, signal.SIGUSR1)
+        assert process.wait(timeout=150) == 85, errors.read_text()
+    finally:
+        if process.poll() is None:
+            end(process)
+    seen = json.loads((tmp_path / "seen.json").read_text())
+    assert (seen["main"], seen["package"]) == (join.__name__, str(PACKAGE / "__init__.py"))
 
 
 STUCK = """
