@@ -7,7 +7,6 @@ program might take a question for a message of its own.
 from __future__ import annotations
 
 import contextlib
-import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -18,6 +17,7 @@ from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.launch.programs import Program
 from hpcai.comm.transport.mpi import programs, ulfm
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.errors import RanksLost, UsageError
 
@@ -88,12 +88,12 @@ def _deadline(MPI: Any, turn: int, size: int, call: str, whose: str, advice: str
     limit_s, rank = max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s()), MPI.COMM_WORLD.rank
     warning_s = EARLY_WARNING_S if early else max(EARLY_WARNING_S, timeouts.warning_s())
     waits = f"for the {counted(size, 'rank')} of {whose}"
-    warning = f"hpcai: rank {rank} has waited {warning_s:g} s in {call} {waits}. {advice}. The job ends after {limit_s:g} s.\n"
+    warning = f"rank {rank} has waited {warning_s:g} s in {call} {waits}. {advice}. The job ends after {limit_s:g} s."
     error = (
         f"[rank {rank}] StallError: {call} waited {limit_s:g} s {waits}. They are there and have started MPI, but on some of "
         f"them the program never called hpcai.init. {advice}; $HPCAI_TIMEOUT_S sets the limit\n"
     )
-    timer = threading.Timer(warning_s, sys.stderr.write, [warning])
+    timer = threading.Timer(warning_s, log.notice, [warning])
     timer.daemon, timer.name = True, "hpcai warn"
     if turn < 2:
         timer.start()

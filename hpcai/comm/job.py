@@ -28,7 +28,7 @@ from hpcai.comm.transport.mpi import handles, library, ulfm
 from hpcai.comm.transport.mpi import programs as mpi_programs
 from hpcai.comm.transport.mpi.transport import MpiTransport, first_transport
 from hpcai.comm.watchdog import timeouts
-from hpcai.core import environment
+from hpcai.core import environment, log
 from hpcai.core.output import flush, unfailing
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, LaunchError, RankFailed, RanksLost, StallError, UsageError
@@ -265,10 +265,7 @@ def _prepare_process(rank: int) -> None:
     _job.prepared = True
     blas.default_threads(host.cores_per_rank())  # so that ranks on a node do not crowd each other out
     if rank == 0 and not ops.is_native():
-        print(
-            f"hpcai: the native kernels are not built; numpy folds instead, slower ({ops.remedy()})",
-            file=sys.stderr,
-        )
+        log.notice(f"the native kernels are not built; numpy folds instead, slower ({ops.remedy()})")
     if rank == 0:
         environment.warn_unknown("hpcai")
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import functools
 import os
 import re
-import sys
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from hpcai.core import log
 from hpcai.errors import UsageError
 
 PREFIX = "HPCAI_"
@@ -172,6 +172,6 @@ def unknown(environment: Mapping[str, str] = os.environ) -> str:
 
 @functools.cache
 def warn_unknown(program: str) -> None:
-    """Print the line of `unknown()`, if any, on stderr, once per process."""
+    """Log the line of `unknown()`, if any, once per process."""
     if text := unknown():
-        print(f"{program}: {text}", file=sys.stderr, flush=True)
+        log.notice(text, program)

@@ -1,35 +1,58 @@
 """Warnings about a run, through the logger "hpcai" and its children.
 
-A program that has configured `logging` gets them there. Otherwise they are printed on stderr, as "hpcai: warning: ...".
+A program that has configured `logging` gets them there. Otherwise they are printed on stderr. hpcai adds no handler, and makes a
+logger only for a warning, so a program's configuration may come before or after `import hpcai`.
 """
 
 from __future__ import annotations
 
-import logging
+import contextlib
 import sys
+from typing import TYPE_CHECKING
+
+from hpcai.core import output
+
+if TYPE_CHECKING:
+    import logging
 
 ROOT = "hpcai"
 
 
-class _StderrUnlessRedirected(logging.Handler):
-    """Prints the records that no other handler receives. It looks up sys.stderr each time, since programs replace it."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        if not self._is_redirected(record):
-            print(f"{record.name}: {record.levelname.lower()}: {record.getMessage()}", file=sys.stderr, flush=True)
-
-    def _is_redirected(self, record: logging.LogRecord) -> bool:
-        logger: logging.Logger | None = logging.getLogger(record.name)
-        while logger is not None:
-            if any(handler is not self and record.levelno >= handler.level for handler in logger.handlers):
-                return True
-            logger = logger.parent if logger.propagate else None
-        return False
-
-
-logging.getLogger(ROOT).addHandler(_StderrUnlessRedirected())
-
-
 def warn(message: str, program: str = ROOT) -> None:
-    """Log a warning of one line. program: the logger's name, such as "hpcai.export"."""
-    logging.getLogger(program).warning("%s", message, stacklevel=2)
+    """Log a warning of one line. program: the logger's name, such as "hpcai.export". Never raises for a broken stderr."""
+    _log(message, program, f"{program}: warning: {message}\n")
+
+
+def notice(message: str, program: str = ROOT) -> None:
+    """Log advice, or a choice made for the user. As `warn`, but on stderr the line lacks the word "warning"."""
+    _log(message, program, f"{program}: {message}\n")
+
+
+def _log(message: str, program: str, line: str) -> None:
+    with contextlib.suppress(OSError, ValueError):  # a closed stderr, on which logging also reports a handler that failed
+        if not _offer_to_logging(message, program):
+            output.write_stderr(line)
+
+
+def _offer_to_logging(message: str, program: str) -> bool:
+    """Return whether the program's configuration has dealt with the warning, by a handler, a level or a filter."""
+    if "logging" not in sys.modules:  # then nobody has configured it, and a rank's start saves the import
+        return False
+    import logging
+
+    logger = logging.getLogger(program)
+    if logger.disabled:  # dictConfig and fileConfig do that to all loggers that they do not name
+        return False
+    if _has_handler(logger, logging.WARNING):
+        logger.warning(message, stacklevel=4)
+        return True
+    record = logger.makeRecord(program, logging.WARNING, "", 0, message, (), None)
+    return not (logger.isEnabledFor(logging.WARNING) and logger.filter(record))
+
+
+def _has_handler(logger: logging.Logger | None, level: int) -> bool:
+    while logger is not None:
+        if any(level >= handler.level for handler in logger.handlers):
+            return True
+        logger = logger.parent if logger.propagate else None
+    return False

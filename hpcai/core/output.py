@@ -35,9 +35,17 @@ class _Unfailing:
         for start in range(0, len(text), PIECE):
             if self._is_writable():
                 with contextlib.suppress(OSError):
-                    self._file.write(text[start : start + PIECE])
-                    self._file.flush()
+                    self._write_piece(text[start : start + PIECE])
         return len(text)
+
+    def _write_piece(self, piece: str) -> None:
+        file = self._file
+        if file is sys.__stderr__:  # text that stayed in its buffer would turn the program's exit code into 120
+            file.flush()
+            os.write(file.fileno(), piece.encode(file.encoding, "backslashreplace"))
+        else:
+            file.write(piece)
+            file.flush()
 
     def flush(self) -> None:
         """Flush the file, and ignore errors."""
@@ -70,6 +78,12 @@ def unfailing(*names: str) -> Iterator[None]:
     finally:
         for name, file in before.items():
             setattr(sys, name, file)
+
+
+def write_stderr(text: str) -> None:
+    """Write as much of the text as stderr accepts. Unlike `unfailing` it leaves sys.stderr alone, so any thread may call it."""
+    if sys.stderr is not None:
+        (sys.stderr if isinstance(sys.stderr, _Unfailing) else _Unfailing(sys.stderr)).write(text)
 
 
 def flush() -> None:

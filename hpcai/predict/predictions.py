@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import job
+from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data.arrays import require_same
 from hpcai.data.dataset import Dataset, merged_unseen
@@ -143,6 +143,6 @@ def _predict_in_memory(work: PredictionJob) -> Predictions:
 def _merge_parts(parts: Sequence[Any], work: PredictionJob) -> Predictions:
     """Return the metrics, unseen categories and number of rows of all parts, without columns."""
     for note in dict.fromkeys(note for part in parts for note in part.notes) if work.comm.rank == 0 else ():
-        print(f"hpcai: {note}", file=sys.stderr, flush=True)
+        log.notice(note)
     summary = summarize([part.tally for part in parts], work.restored, work.data.bytes_per_token)
     return Predictions({}, summary, merged_unseen(part.unseen for part in parts), sum(part.rows for part in parts))

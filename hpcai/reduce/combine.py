@@ -5,9 +5,9 @@ The names describe the composition: `error_feedback(by_gather(top_k(0.01)))`.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import threading
-import warnings
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from hpcai.comm.levels import has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_keeping, payload_bytes
 from hpcai.compress.row_coder import row_coder_for
+from hpcai.core import log
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
@@ -341,13 +342,17 @@ def _finish(codec: Codec, x: Array, residual: Array, comm: Collectives, state: S
     if exchanged is None:
         return Reduced(x, residual, state)
     if comm.rank == 0 and exchanged.surplus_bytes > NEGLIGIBLE_BYTES and (nodes := len(layout_of(comm).nodes)) > 1:
-        # The text has no sizes, so that Python shows it once and not for each array.
-        warnings.warn(
-            f"{codec.name} sends more bytes between {nodes} nodes than no compression; "
-            "take a lower ratio, a codec such as int8, or larger buckets, and leave short arrays uncompressed",
-            stacklevel=1,
-        )
+        _warn_of_surplus(codec.name, nodes)
     return Reduced(x, residual, exchanged.state)
+
+
+@functools.cache
+def _warn_of_surplus(codec_name: str, nodes: int) -> None:
+    """Warn once in a process, not for each array."""
+    log.warn(
+        f"{codec_name} sends more bytes between {nodes} nodes than no compression; "
+        "take a lower ratio, a codec such as int8, or larger buckets, and leave short arrays uncompressed"
+    )
 
 
 class ErrorFeedbackState(NamedTuple):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -132,7 +131,7 @@ class RunFolder(NamedTuple):
         notice = (
             f"files of an earlier run in {self.run_dir} were moved to its previous-N folders; take {resume} to continue a run"
         )
-        print(f"hpcai: {notice}", file=sys.stderr, flush=True)
+        log.notice(notice)
 
 
 def leave_branch(store: Store, step: int) -> None:

@@ -15,7 +15,6 @@ import json
 import os
 import socket
 import stat
-import sys
 import threading
 import time
 import uuid
@@ -70,7 +69,7 @@ class Locks:
                 raise FolderTaken(refusal)
             if waited >= ANNOUNCE_AFTER_S and not announced:
                 announced = True
-                print(f"hpcai: {refusal}; waiting for it, {patience_s:g} s at most", file=sys.stderr, flush=True)
+                log.notice(f"{refusal}; waiting for it, {patience_s:g} s at most")
             time.sleep(PAUSE_S)
 
     def take_over(self) -> None:

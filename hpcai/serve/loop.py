@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.parallel.mesh import Mesh
@@ -169,7 +170,8 @@ def _load_newer(
     mailbox.beat()
     if not problem:
         versions, mailbox.model = [loaded, *versions], loaded.about
-    if comm.rank == 0:
-        text = f"{path} is not taken: {problem}" if problem else f"answers from {path} now"
-        print(f"hpcai.serve: {text}", file=sys.stderr, flush=True)
+    if comm.rank == 0 and problem:
+        log.notice(f"{path} is not taken: {problem}", "hpcai.serve")
+    elif comm.rank == 0:
+        print(f"hpcai.serve: answers from {path} now", file=sys.stderr, flush=True)
     return versions

@@ -1,6 +1,5 @@
 """Compression by node: the laws of reducers on several nodes, the bytes that leave a node, and the checks of both levels."""
 
-import warnings
 from collections import Counter
 
 import numpy as np
@@ -13,7 +12,7 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.compress import quantize
 from hpcai.compress.codec import Codec
 from hpcai.errors import RankMismatch, SilentCorruption
-from hpcai.reduce import advice, by_node, verify
+from hpcai.reduce import advice, by_node, combine, verify
 from hpcai.reduce.advice import LinkModel, TimeCurve
 from hpcai.reduce.combine import by_gather, by_scatter, error_feedback, owner_chunk, total_residual
 from hpcai.reduce.counting import Counting, bytes_between_nodes
@@ -209,12 +208,12 @@ def test_nothing_leaves_a_single_node():
     "hosts, name, warns",
     [("aabbcc", "topk:0.4", True), ("abc", "topk:0.4", True), ("aabbcc", "topk:0.3", False), ("aaaaaa", "topk:0.4", False)],
 )
-def test_a_codec_that_sends_more_than_none_says_so_once(hosts, name, warns):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+def test_a_codec_that_sends_more_than_none_says_so_once(hosts, name, warns, capsys):
+    combine._warn_of_surplus.cache_clear()
+    for _ in range(2):
         reduced_once(hosts, by_name(name, len(hosts)))
-    said = [str(warning.message).partition(";")[0] for warning in caught]
-    assert said == [f"{name} sends more bytes between 3 nodes than no compression"] * warns
+    said = [line.partition(";")[0] for line in capsys.readouterr().err.splitlines()]
+    assert said == [f"hpcai: warning: {name} sends more bytes between 3 nodes than no compression"] * warns
     assert (bytes_between_nodes(NodeLayout(hosts), name, N) > bytes_between_nodes(NodeLayout(hosts), "none", N)) == warns
 
 

@@ -30,7 +30,7 @@ from tests import device
 from tests.nodes import on_nodes
 from tests.ops.test_blocks import KINDS, values
 
-pytestmark = [pytest.mark.filterwarnings("ignore::RuntimeWarning"), pytest.mark.filterwarnings("ignore:.*sends more bytes")]
+pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
 
 ARGUMENTS = {"BITS": "4", "RATIO": "0.1", "RANK": "2"}
 NAMES = [f"{base}:{ARGUMENTS[argument]}" if argument else base for base, _, argument in (row.partition(":") for row in CODECS)]

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 from collections.abc import Sequence
 from typing import Any, Protocol
 
@@ -25,6 +24,7 @@ from hpcai.comm.guard import CallGuard
 from hpcai.comm.protocols import SplittableComm
 from hpcai.comm.runner import Runner, call_of
 from hpcai.comm.transport.mpi import ulfm
+from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import address
@@ -94,7 +94,7 @@ class Device:
     def _warn_no_peer_access(self, why: str) -> None:
         if why and self.comm.rank == 0:
             way = "MPI" if self.mpi_takes_gpus else "the hosts"
-            _print_once(f"GPUs of a node do not reach each other's memory ({why}): arrays go through {way}, more slowly")
+            _warn_once(f"GPUs of a node do not reach each other's memory ({why}): arrays go through {way}, more slowly")
 
     def begin(self, x: Array) -> None:
         """Begin a collective on `x`, before the ranks compare their calls."""
@@ -278,6 +278,6 @@ def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: An
 
 
 @functools.cache
-def _print_once(text: str) -> None:
-    """Print a line once per process."""
-    print(f"hpcai: {text}", file=sys.stderr, flush=True)
+def _warn_once(text: str) -> None:
+    """Log a line once per process."""
+    log.notice(text)

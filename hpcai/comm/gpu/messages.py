@@ -29,6 +29,7 @@ from hpcai.comm.protocols import Pending, Transport, start_channel, start_expect
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import progress_in_background
 from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.core import log
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array, namespace
 
@@ -453,4 +454,4 @@ def _warn_through_host(error: Exception) -> None:
     if not _has_warned.is_set():
         _has_warned.set()
         text = f"messages between GPUs of this node go through the hosts, more slowly ({one_line(error)})"
-        print(f"hpcai: {text}", file=sys.stderr, flush=True)
+        log.notice(text)

@@ -16,7 +16,6 @@ import hmac
 import os
 import secrets
 import socket
-import sys
 import time
 import weakref
 from collections.abc import Sequence
@@ -28,6 +27,7 @@ from hpcai.comm.launch import host, interfaces, keyed
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport import tree
 from hpcai.comm.transport.mpi import ulfm
+from hpcai.core import log
 from hpcai.ops import native
 
 CONNECT_S, ADDRESSES = 1.5, 2
@@ -206,7 +206,7 @@ def _give_up(transport: Transport) -> None:
 
 def _notify(transport: Transport, text: str) -> None:
     if transport.ranks[transport.rank] == 0:
-        sys.stderr.write(f"hpcai: {text}\n")
+        log.notice(text)
 
 
 def _hello(key: bytes, source: int, to: int) -> bytes:

@@ -18,7 +18,7 @@ import numpy as np
 from hpcai.comm import checks
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.comm.watchdog import election, findings, stacks, watch
-from hpcai.core import environment
+from hpcai.core import environment, log
 from hpcai.errors import RankFailed, StallError, UsageError
 
 TIMEOUT_S = 300.0
@@ -285,12 +285,10 @@ class _Warnings:
         groups = findings.causes_first(shown, late, short=True)[: checks.MAX_NAMED_RANKS]
         details = "; ".join(f"{findings.name(shown, ranks, by_host)}: {text}" for text, ranks in groups)
         waited_s = time.monotonic() - since
-        print(
-            f"hpcai: {rank_ranges(late)} kept others waiting for {waited_s:.0f} s in {call.text} at {call.location}. "
+        log.notice(
+            f"{rank_ranges(late)} kept others waiting for {waited_s:.0f} s in {call.text} at {call.location}. "
             f"{details}. {'It counts as failed' if policy.is_rank_failure else 'The job ends'} "
-            f"when a wait reaches {comm.transport.timeout_s:g} s.",
-            file=sys.stderr,
-            flush=True,
+            f"when a wait reaches {comm.transport.timeout_s:g} s."
         )
 
     def _call(self, comm: Any) -> stacks.ActiveCall | None:

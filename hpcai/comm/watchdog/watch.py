@@ -24,7 +24,6 @@ import os
 import secrets
 import signal
 import socket
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -38,6 +37,7 @@ from hpcai.comm.launch.host import Process, process_state, this_process
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import askers, directory, stacks
 from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, packed, unpacked
+from hpcai.core import log
 
 CONNECT_S, ANSWER_S, QUESTION_S, REPORT_S = 0.5, 1.0, 0.3, 3.0
 """The timeouts of connecting to an address, of an answer, of a question that has begun, and of all of these for one rank."""
@@ -330,7 +330,7 @@ def kill_frozen(activity: str) -> list[Process]:
         if process_state(process) not in STOPPED:
             continue
         ended.append(process)
-        sys.stderr.write(f"hpcai: process {process.pid} is frozen and keeps others waiting in {activity}; it is ended\n")
+        log.notice(f"process {process.pid} is frozen and keeps others waiting in {activity}; it is ended")
         with contextlib.suppress(ProcessLookupError):  # another rank ended it
             os.kill(process.pid, signal.SIGKILL)
     deadline = time.monotonic() + ENDING_S

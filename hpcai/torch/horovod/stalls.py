@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 import threading
 import time
 import weakref
 
 from hpcai.comm import checks
+from hpcai.core import log
 from hpcai.errors import UsageError
 from hpcai.torch.horovod.negotiation import Negotiation
 
@@ -66,8 +66,4 @@ def _warn(negotiation: Negotiation, waited_s: float) -> None:
     if missing and comm.rank != min(set(range(comm.size)) - set(missing)):
         return
     absent = checks.name_ranks([comm.transport.ranks[rank] for rank in missing]) if missing else "another rank"
-    print(
-        f"hpcai: {negotiation.awaited!r} has waited for {waited_s:.0f} s: {absent} did not ask for it, and came to no other call",
-        file=sys.stderr,
-        flush=True,
-    )
+    log.notice(f"{negotiation.awaited!r} has waited for {waited_s:.0f} s: {absent} did not ask for it, and came to no other call")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from math import prod
 from pathlib import Path
@@ -16,6 +15,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
+from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array, to_library
 from hpcai.data.dataset import Dataset
@@ -137,7 +137,7 @@ def _identity(options: Options, dataset: Dataset, source: CheckpointReader, runn
         identity["lora_tokens"] = list(tokens)
     if tokens and launch().rank == 0:  # a spare rank builds a replica of its own
         note = f"{source.path} has not learned {name_list(list(tokens.values()))}, so LoRA trains the rows of these tokens too"
-        print(f"hpcai: {note}", file=sys.stderr, flush=True)
+        log.notice(note)
     return identity
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-import sys
 from typing import Any
 
 import numpy as np
 
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.xp import to_library
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
@@ -56,7 +56,7 @@ def library(options: Options, comm: Communicator, gpu: int | None = None) -> Any
 
 def _take_cpu(comm: Communicator, reason: str) -> Any:
     if comm.rank == 0:
-        print(f"hpcai: --device auto takes the CPU: {reason}", file=sys.stderr)
+        log.notice(f"--device auto takes the CPU: {reason}")
     return np
 
 

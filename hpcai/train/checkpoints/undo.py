@@ -7,7 +7,6 @@ were moved aside, and the corrected command would no longer find its --weights a
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -76,7 +75,7 @@ class FolderUndo:
         if tensorboard.exists() and tensorboard not in self._existed:
             tensorboard.rmdir()
         if moves:
-            print(f"hpcai: the run made no step, so the files of the earlier run are back in {self._folders[0]}", file=sys.stderr)
+            log.notice(f"the run made no step, so the files of the earlier run are back in {self._folders[0]}")
 
     def _outputs(self) -> list[Path]:
         """List the paths that a run may write before its first step ends."""

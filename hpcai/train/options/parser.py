@@ -9,14 +9,13 @@ import dataclasses
 import functools
 import json
 import os
-import sys
 import typing
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
 
-from hpcai.core import environment
+from hpcai.core import environment, log
 from hpcai.core.arguments import usage_error
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.data import sources
@@ -144,7 +143,7 @@ def _by_new_names(values: Mapping[str, Any], as_written: Callable[[str], str]) -
         new = RENAMED[old]
         if new in renamed:
             raise _refusal(f"{as_written(old)} is the earlier name of {as_written(new)}; give one of them, not both")
-        print(f"hpcai.train: {as_written(old)} is called {as_written(new)} now", file=sys.stderr, flush=True)
+        log.notice(f"{as_written(old)} is called {as_written(new)} now", "hpcai.train")
         renamed[new] = renamed.pop(old)
     return renamed
 

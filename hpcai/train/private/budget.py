@@ -97,7 +97,7 @@ def announce(training: Training) -> None:
         f"{', and the data from which --weights learnt' if training.options.weights else ''}"
     )
     if last < training.total:
-        training.reporter.say(f"hpcai: private: steps that were lost count too, so the budget ends the run after step {last:,}")
+        training.reporter.advise(f"private: steps that were lost count too, so the budget ends the run after step {last:,}")
 
 
 def settle(training: Training) -> None:

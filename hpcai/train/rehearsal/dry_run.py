@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import statistics
-import sys
 from collections.abc import Iterator
 from itertools import islice
 from time import perf_counter
@@ -18,6 +17,7 @@ import numpy as np
 
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.text import counted, duration
 from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
@@ -182,7 +182,7 @@ def _print_plan(
     for remark in remarks.at_start(
         options, replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays
     ):
-        print(f"hpcai: {remark}", file=sys.stderr, flush=True)
+        log.notice(remark)
     print("\n".join(_table(layers)))
     for name, text in _facts(options, dataset, replica, by_use):
         _print_fact(name, text)

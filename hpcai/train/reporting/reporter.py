@@ -19,6 +19,7 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.core import strict_json
+from hpcai.core.log import notice
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
 from hpcai.data.dataset import Dataset, constant_score
@@ -81,7 +82,7 @@ class Reporter:
         for remark in remarks.at_start(
             self.options, axes, self.dataset.train_samples, self.per_epoch, self.total, self.dataset.validates, arrays
         ):
-            self.say(f"hpcai: {remark}")
+            self.advise(remark)
 
     def _emit(self, kind: Kind, values: dict[str, Any]) -> None:
         self.run.events.emit(kind, self.progress.step, values)
@@ -114,6 +115,12 @@ class Reporter:
     def say(self, text: str) -> None:
         """Print a permanent line on stderr, on rank 0."""
         self.run.events.say(text)
+
+    def advise(self, text: str) -> None:
+        """Log advice, on rank 0."""
+        if (line := self.run.events.line) is not None:
+            line.close()
+            notice(text)
 
     def step(self, number: int, lr: float, report: StepReport) -> None:
         """Report step `number`, counted from 1."""
@@ -197,8 +204,8 @@ class Reporter:
             say(text)
             return earlier
         if skipped := sum(not isfinite(report.grad_norm) for report in self.reports):  # a step that f16 skipped
-            self.say(
-                f"hpcai: {skipped:,} of {counted(len(self.reports), 'step')} changed no parameter: with --dtype f16 a gradient "
+            self.advise(
+                f"{skipped:,} of {counted(len(self.reports), 'step')} changed no parameter: with --dtype f16 a gradient "
                 "overflowed, so the scale of the loss was halved; train longer, or take --dtype bf16"
             )
         summary = json.loads(strict_json.dumps(self._summary(timelines) | extras))

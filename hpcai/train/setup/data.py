@@ -322,7 +322,7 @@ def _device_for_own_objects(options: Options, dataset: Dataset, ranks: int) -> L
         _check_own_objects(dataclasses.replace(options, device="cuda"), dataset, ranks)
     except UsageError as error:
         _check_own_objects(dataclasses.replace(options, device="cpu"), dataset, ranks)
-        print(f"hpcai: --device auto takes the CPU: {error}", file=sys.stderr)
+        log.notice(f"--device auto takes the CPU: {error}")
         return "cpu"
     return "cuda"
 
@@ -336,7 +336,7 @@ def _load_with_defaults(options: Options, comm: Communicator, ranks: int) -> tup
     _, dataset = _load_checked(Options(**shorter), comm, ranks)
     options = dataclasses.replace(options, **comm.on_root(lambda: fine_tuning.defaults(options, ranks, dataset)))
     if comm.rank == 0:
-        print(f"hpcai: {fine_tuning.note(options)}", file=sys.stderr)
+        log.notice(fine_tuning.note(options))
     return dataclasses.replace(options, auto_options=()), dataset
 
 

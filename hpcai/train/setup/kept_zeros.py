@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import sys
 from typing import Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.errors import CheckpointError
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility
@@ -26,7 +26,7 @@ def resolve(options: Options, comm: Communicator) -> Options:
         return options
     before, notice = comm.on_root(lambda: _inspect_checkpoint(options))
     if notice and options.prune is None and comm.rank == 0:
-        print(f"hpcai: {notice}", file=sys.stderr, flush=True)
+        log.notice(notice)
     if before.get("prune") is None:
         return options
     arrays = options.prune_arrays or tuple(before.get("prune_arrays") or ())

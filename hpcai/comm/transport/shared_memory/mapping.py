@@ -13,7 +13,6 @@ import errno
 import mmap
 import os
 import socket
-import sys
 import tempfile
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -23,6 +22,7 @@ import numpy as np
 from hpcai.comm import descriptors, votes
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.protocols import Transport
+from hpcai.core import log
 from hpcai.core import memory as free_memory
 from hpcai.core.text import counted, in_bytes
 from hpcai.core.xp import Array
@@ -72,9 +72,9 @@ def warn(what: str, obstacle: Obstacle) -> None:
     """Say that ranks of this node fall back to private memory, unless this process has given the same advice before."""
     if obstacle.advice not in _warned:
         _warned.add(obstacle.advice)
-        sys.stderr.write(
-            f"hpcai: on {socket.gethostname()}, {what}: {obstacle.reason}. "
-            f"They use private memory, which makes collectives slower; {obstacle.advice}\n"
+        log.notice(
+            f"on {socket.gethostname()}, {what}: {obstacle.reason}. "
+            f"They use private memory, which makes collectives slower; {obstacle.advice}"
         )
 
 

@@ -6,7 +6,6 @@ This needs Open MPI's `mpirun --with-ft ulfm`. Elsewhere the function runs too, 
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -14,6 +13,7 @@ from hpcai.comm import deadlines, guest, job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership, all_or_none, run_and_agree
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.errors import RankFailed, RanksLost
 from hpcai.torch.horovod import process_sets
@@ -67,11 +67,9 @@ def _failure_ends_job(world: Communicator) -> bool:
     """Return whether the job ends when a rank fails. If so, rank 0 prints a warning."""
     ends = guest.has(world) or bool(world.transport.why_not_elastic(False)) or not world.notices_ends
     if ends and world.rank == 0 and world.size > 1:
-        print(
-            "hpcai: hvd.elastic.run: the job ends if a rank fails, and is to be started again from a checkpoint; "
-            "to go on without that rank use Open MPI 5 and mpirun --with-ft ulfm",
-            file=sys.stderr,
-            flush=True,
+        log.notice(
+            "hvd.elastic.run: the job ends if a rank fails, and is to be started again from a checkpoint; "
+            "to go on without that rank use Open MPI 5 and mpirun --with-ft ulfm"
         )
     return ends
 
@@ -108,8 +106,4 @@ def _continue_on_survivors(failures: list[RankFailed]) -> None:
         while run_and_agree(membership.world, restart, failures) is None:
             membership.shrink()
     if process_sets.rank() == 0:
-        print(
-            f"hpcai: {before - process_sets.size()} of {counted(before, 'rank')} failed; the others go on",
-            file=sys.stderr,
-            flush=True,
-        )
+        log.notice(f"{before - process_sets.size()} of {counted(before, 'rank')} failed; the others go on")
