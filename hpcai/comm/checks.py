@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm import habits
 from hpcai.comm.launch import identity
 from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.core.environment import ALGORITHMS
@@ -32,12 +33,18 @@ KINDS = (
     "broadcast_object",
     "gather_object",
     "allreduce_object",
+    "reduce",
+    "gather",
+    "scatter",
+    "allgatherv",
+    "alltoallv",
 )
 REDUCING = ("allreduce", "reduce_scatter")
 POSITIONAL = ("reduce_scatter", "allgather", "alltoall")
 """The collectives that give each rank a part of the array, counted in C order."""
 
 OPERATIONS = ("", "sum", "mean", "max", "min", "prod")
+BIT_OPERATIONS = ()
 FOLDS = {"": native.OPERATIONS["sum"], "mean": native.OPERATIONS["sum"], **native.OPERATIONS}
 BYTES = len(FOLD_CODES)
 FIELDS = ("valid", "kind", "count", "dtype", "operation", "choice", "shape", "algorithm")
@@ -58,6 +65,17 @@ DIGEST_FACTOR = 0x9E3779B97F4A7C15
 
 Key = tuple[int, ...]
 """A call in numbers, as FIELDS names them."""
+
+OBJECT_CALLS = {
+    "allreduce": "allreduce_object",
+    "reduce": "allreduce_object",
+    "broadcast": "broadcast_object",
+    "allgather": "allgather_object",
+    "allgatherv": "allgather_object",
+    "gather": "gather_object",
+    "scatter": "broadcast_object",
+}
+"""The nearest call on Python values, for advice."""
 
 MAX_NAMED_RANKS = 8
 """The maximum number of ranks that an error message lists."""
@@ -155,27 +173,36 @@ def name_ranks(ranks: list[int]) -> str:
 
 def array_problem(kind: str, x: Array, op: str) -> Exception | None:
     """Return the error for an invalid array or operation, else None."""
-    if (problem := memory_problem(kind, x)) is not None:
+    if problem := habits.second_array_problem(kind, "an op", op) or memory_problem(kind, x):
         return problem
-    if kind in REDUCING:
-        if not isinstance(op, str) or op not in OPERATIONS[1:]:
-            shown = "of mpi4py" if type(op).__module__ == "mpi4py.MPI" else repr(op)
-            return ValueError(
-                f"{kind}: unknown op {shown}; there are sum, mean, max, min, prod, and mpi4py's SUM, MAX, MIN and PROD, for bool "
-                "also LAND and LOR"
-            )
-        if x.dtype.kind == "c" and op in ("max", "min"):
-            return TypeError(f'{kind} of {x.dtype} expected op "sum", "mean" or "prod", got {op!r}, which needs an order')
-        if x.dtype == bool and op in ("sum", "mean"):
-            return TypeError(
-                f'{kind} of bool expected op "max" (or) or "min" (and); to count, convert by x.astype(np.int64) first'
-            )
-        if x.dtype not in FOLD_CODES and x.dtype != bool:
-            return TypeError(
-                f"{kind} supports f16, bf16, f32, f64, complex64, complex128 and integers; got {x.dtype}{_conversion(x.dtype)}"
-            )
+    if kind in REDUCING and (problem := op_problem(kind, op) or fold_problem(kind, x.dtype, op)):
+        return problem
     if not getattr(x.flags, "writeable", True):  # GPU memory is always writeable
-        return ValueError(f"{kind} works in place: expected a writeable array, got a read-only one; pass x.copy()")
+        return ValueError(f"{kind} works in place: expected a writeable array, got a read-only one; pass x.copy(), or out=")
+    return None
+
+
+def op_problem(kind: str, op: Any) -> Exception | None:
+    """Return the error for an unknown operation, else None."""
+    if isinstance(op, str) and op in OPERATIONS[1:]:
+        return None
+    shown = "of mpi4py" if type(op).__module__ == "mpi4py.MPI" else repr(op)
+    unknown = ValueError(f"{kind}: unknown op {shown}; there are {', '.join(OPERATIONS[1:])}, and mpi4py's of these names")
+    return habits.second_array_problem(kind, "an op", op) or unknown
+
+
+def fold_problem(kind: str, dtype: np.dtype, op: str) -> Exception | None:
+    """Return the error for a dtype that a known operation does not take, else None."""
+    if op in BIT_OPERATIONS and dtype.kind not in "biu":
+        return TypeError(f"{kind} with op {op!r} expected integers or bools, got {dtype}; compare first, as in x != 0")
+    if dtype.kind == "c" and op in ("max", "min"):
+        return TypeError(f'{kind} of {dtype} expected op "sum", "mean" or "prod", got {op!r}, which needs an order')
+    if dtype.kind == "b" and op in ("sum", "mean"):
+        return TypeError(f'{kind} of bool expected op "max" (or) or "min" (and); to count, convert by x.astype(np.int64) first')
+    if dtype not in FOLD_CODES and dtype.kind != "b":
+        return TypeError(
+            f"{kind} supports f16, bf16, f32, f64, complex64, complex128 and integers; got {dtype}{_conversion(dtype)}"
+        )
     return None
 
 
@@ -204,8 +231,8 @@ def chunk_problem(kind: str, x: Array) -> Exception | None:
     return None
 
 
-def memory_problem(kind: str, x: Array) -> Exception | None:
-    """Return the error for an array that cannot be sent as plain bytes, else None."""
+def type_problem(kind: str, x: Any) -> Exception | None:
+    """Return the error for a value that is no array of plain bytes, else None."""
     library = namespace(x)
     if not isinstance(x, library.ndarray):
         return _no_array(kind, x)
@@ -213,6 +240,13 @@ def memory_problem(kind: str, x: Array) -> Exception | None:
         return TypeError(f"{kind} expected a plain numpy array, got {type(x).__qualname__}; pass x.view(np.ndarray)")
     if x.dtype.hasobject:
         return TypeError(f"{kind} moves bytes and cannot move Python objects (dtype {x.dtype}); use allgather_object")
+    return None
+
+
+def memory_problem(kind: str, x: Array) -> Exception | None:
+    """Return the error for an array that cannot be sent as it lies in memory, else None."""
+    if problem := type_problem(kind, x):
+        return problem
     if not x.flags.c_contiguous and (kind in POSITIONAL or not x.flags.f_contiguous):
         advice = "pass x.copy()" if kind in ("send", "isend") else "pass y = x.copy(), and afterwards write x[...] = y"
         return ValueError(
@@ -230,6 +264,8 @@ def _no_array(kind: str, x: Any) -> TypeError:
     reason = f", which numpy cannot write to ({obstacle})" if obstacle else ""
     can_be_copied = hasattr(x, "__array__") and obstacle in ("", foreign.NOT_WRITABLE)
     advice = "; pass y = np.array(x), which then holds the result" if can_be_copied else ""
+    if not hasattr(x, "shape") and kind in OBJECT_CALLS:
+        advice = f"; for Python values, use {OBJECT_CALLS[kind]}"
     return TypeError(f"{kind} expected a numpy array, got {name}{reason}{advice}")
 
 
@@ -265,7 +301,8 @@ def integer_mean_into(x: Array, size: int, sum_up: Callable[[Array], None]) -> N
 def root_problem(kind: str, root: Any, size: int) -> Exception | None:
     """Return the error for an invalid root, else None."""
     if not is_integer(root) or not 0 <= root < size:
-        return ValueError(f"{kind}: root {root!r} is not one of {counted(size, 'rank')}, 0 to {size - 1}")
+        no_rank = ValueError(f"{kind}: root {root!r} is not one of {counted(size, 'rank')}, 0 to {size - 1}")
+        return habits.second_array_problem(kind, "a root", root) or no_rank
     return None
 
 

@@ -13,11 +13,26 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, TypeVar, cast
 
 import numpy as np
 
-from hpcai.comm import checks, cost_model, descriptors, message, mismatch, objects, patience, pickles, pipelined, sameness, votes
+from hpcai.comm import (
+    checks,
+    cost_model,
+    descriptors,
+    habits,
+    message,
+    mismatch,
+    objects,
+    operands,
+    patience,
+    pickles,
+    pipelined,
+    sameness,
+    scalars,
+    votes,
+)
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.borrowed import BorrowedRequest
@@ -35,6 +50,7 @@ from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node, staging
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import stacks, timeouts
+from hpcai.core.environment import ALGORITHMS
 from hpcai.core.xp import FOLD_CODES, Array, namespace
 from hpcai.errors import HpcaiError, LaunchError, RankFailed, RankMismatch, StallError, UsageError
 from hpcai.ops import foreign
@@ -64,6 +80,7 @@ class _RootError(NamedTuple):
     error: Exception
 
 
+@habits.advises
 @stacks.communicator
 class Communicator:
     """A group of ranks. `hpcai.init()` returns the communicator of all ranks; `split` makes smaller communicators.
@@ -380,35 +397,38 @@ class Communicator:
 
     # Collectives on arrays.
 
-    def allreduce(self, x: Array, op: Any = "sum", *, algorithm: str = "auto") -> Array:
+    def allreduce(self, x: T, op: Any = "sum", *, out: Any = None, algorithm: str = "auto") -> T:
         """Reduce `x` over all ranks, in place. Every rank gets the same bytes, and the same input gives the same bytes again.
 
         Args:   x: contiguous array of any shape, in C or Fortran order; f16, bf16, f32, f64, complex64, complex128, or signed or
                 unsigned integers; equal shape, order and dtype on all ranks. A bool array takes "max" (or) and "min" (and).
+                Or a number of Python or numpy: its type may differ between ranks, and integers never overflow.
                 op: "sum", "mean", "prod", "max", "min", or mpi4py's MPI.SUM, PROD, MAX, MIN, and for bool LAND and LOR. Complex
                 numbers have no "max" and "min". 16-bit floats are summed in f32 and rounded once; integer means truncate. The
                 mean of integers is right also where their sum would overflow, which wraps as numpy's does; a float sum that
                 overflows gives an infinite mean. A NaN on any rank gives NaN, also for "max" and "min".
+                out: an array of the shape and dtype of `x`, for the result. `x` is then only read, and may have any strides.
                 algorithm: "node" (shared memory), "hierarchical" (shared memory on each node, a ring between them),
                 "halving_doubling" (the same with log2 N rounds between N nodes), "ring" (messages through all ranks), "mpi" for
                 the library's own MPI_Allreduce, "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else "node"
                 where the ranks share memory, else chosen from the layout, the size and the tuning file.
-        Returns: `x`.
+        Returns: `x`, or `out`. For a number or an array of JAX, which cannot change, a new one.
         Raises: TypeError (no plain numpy array, or a dtype that is not listed), ValueError (not contiguous, read-only, unknown op
                 or algorithm), RankMismatch (ranks disagree), StallError (a rank missed the timeout), RankFailed (a rank ended).
         Cost:   node: P reads and P writes of every element in all for symmetric arrays, 3 + P passes through the cache for
                 others, 1 barrier for short messages, else 2. Between N nodes: 2(N-1)/N n elements leave each node.
         """
+        if out is not None:
+            x = self._copy_to_out("allreduce", out, x)
         if algorithm != "auto" or self._preferred != "auto":
-            self._collective("allreduce", x, op, 0, self._preferred if algorithm == "auto" else algorithm)
-            return x
+            return self._collective("allreduce", x, op, 0, self._preferred if algorithm == "auto" else algorithm)
         try:  # `_collective` written out, since one more Python call would add a sixth to a short all-reduce
             status = self._fast_path("allreduce", x, op, 0)
         except BaseException as error:
             self._note_interruption(error)
             raise
         if status:
-            self._leave_fast_path(status, "allreduce", x, op, 0)
+            return self._leave_fast_path(status, "allreduce", x, op, 0)
         return x
 
     def iallreduce(self, x: Array, op: Any = "sum", *, algorithm: str = "auto") -> Request:
@@ -427,20 +447,23 @@ class Communicator:
         carrier = of_this_thread() if self.transport.serves_threads() else Deferred()
         return Request(carrier, partial(self.allreduce, algorithm=algorithm), x, op)
 
-    def reduce_scatter(self, x: Array, op: Any = "sum", *, algorithm: str = "auto") -> Array:
+    def reduce_scatter(self, x: Array, op: Any = "sum", *, out: Any = None, algorithm: str = "auto") -> Array:
         """Reduce `x` over all ranks and keep only this rank's chunk; the rest of `x` is undefined afterwards.
 
         Args:   x, op: as for `allreduce`.
+                out: an array with as many elements as the chunk, which is written and returned. `x` is then only read.
                 algorithm: "auto", "node" or "ring".
         Returns: the view `x.reshape(-1)[comm.chunk(x.size)]`. For an array in Fortran order that is a copy, so it is read-only.
                 A GPU array cannot be read-only, so one in Fortran order is refused.
         Raises: as `allreduce`.
         Cost:   half of `allreduce`.
         """
+        if out is not None:
+            return self._reduce_scatter_to_out(out, x, op, algorithm)
         if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
             with borrowed.using() as view:
                 return self.reduce_scatter(view, op, algorithm=algorithm)
-        self._collective("reduce_scatter", x, op, 0, algorithm)
+        x = self._collective("reduce_scatter", x, op, 0, algorithm)
         own = _own_chunk(x.size, self.size, self.rank)
         if x.ndim == 1:
             return x[own]
@@ -448,6 +471,15 @@ class Communicator:
         if isinstance(x, np.ndarray) and not x.flags.c_contiguous:  # a change of the copy would never reach `allgather`
             chunk.flags.writeable = False
         return chunk
+
+    def _reduce_scatter_to_out(self, out: T, x: Any, op: Any, algorithm: str) -> T:
+        try:
+            source = operands.readable("reduce_scatter", x)
+            shape = operands.chunk_shape(out, source, _own_chunk(source.size, self.size, self.rank))
+        except (TypeError, ValueError) as problem:
+            self._refuse("reduce_scatter", problem)
+        operands.store(out, self.reduce_scatter(source.copy(), op, algorithm=algorithm).reshape(shape))
+        return out
 
     def _reduce_scatter_into(self, out: Array, x: Array, op: str) -> None:
         """As `reduce_scatter`, but write this rank's chunk to `out` and only read `x`. For hpcai.torch, which checks the arrays.
@@ -471,20 +503,22 @@ class Communicator:
         finally:
             self.guard.leave()
 
-    def allgather(self, x: Array, *, algorithm: str = "auto") -> Array:
+    def allgather(self, x: Array, out: Any = None, *, algorithm: str = "auto") -> Array:
         """Gather all ranks' chunks of `x`, in place: each rank has written its own, `x.reshape(-1)[comm.chunk(x.size)]`.
 
         After `reduce_scatter` it completes an allreduce. Row r of a (size, k) array is rank r's chunk, also in Fortran
         order, which costs a copy; to gather the columns of such an array, pass `x.T`.
 
         Args:   x: contiguous array of any dtype without Python objects; equal shape and dtype on all ranks.
+                out: the full array in C order, with `size` times the elements of `x`. Then `x` is only this rank's part.
                 algorithm: "auto", "node" or "ring".
-        Returns: `x`.
+        Returns: `x`, or `out`. For a number, the list of all ranks' numbers.
         Raises: as `allreduce`.
         Cost:   between N nodes, n(N-1)/N elements leave each node.
         """
-        self._collective("allgather", x, "", 0, algorithm)
-        return x
+        if out is not None:
+            x = self._copy_to_chunk(out, x)
+        return self._collective("allgather", x, "", 0, algorithm)
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
         """Run `allgather` on several arrays in turn.
@@ -509,29 +543,34 @@ class Communicator:
         """
         yield from pipelined.exchange_in_turn(self, arrays, own)
 
-    def broadcast(self, x: Array, root: int = 0, *, algorithm: str = "auto") -> Array:
+    def broadcast(self, x: T, root: int = 0, *, out: Any = None, algorithm: str = "auto") -> T:
         """Copy `x` from rank `root` to all ranks, in place.
 
         Args:   x: contiguous array of any dtype without Python objects; equal shape and dtype on all ranks.
+                Or a number on all ranks.
                 root: the rank whose values are copied; equal on all ranks.
+                out: as for `allreduce`.
                 algorithm: "auto", "node" or "ring".
-        Returns: `x`.
+        Returns: as `allreduce`.
         Raises: as `allreduce`; ValueError (root is no rank).
         Cost:   between nodes, at most 2n elements leave a node.
         """
-        self._collective("broadcast", x, "", root, algorithm)
-        return x
+        if out is not None:
+            x = self._copy_to_out("broadcast", out, x)
+        return self._collective("broadcast", x, "", root, algorithm)
 
-    def alltoall(self, x: Array) -> Array:
+    def alltoall(self, x: Array, out: Any = None) -> Array:
         """Send row r of `x` to rank r and replace it by the row that rank r sends here, in place.
 
         Args:   x: contiguous array (size, ...) of any dtype without Python objects; equal shape and dtype on all ranks.
-        Returns: `x`.
+                out: as for `allreduce`.
+        Returns: as `allreduce`.
         Raises: as `allreduce`; ValueError (not one row per rank).
         Cost:   x.nbytes (P-1)/P moved per rank; between nodes, one message from each other node.
         """
-        self._collective("alltoall", x, "", 0, "auto")
-        return x
+        if out is not None:
+            x = self._copy_to_out("alltoall", out, x)
+        return self._collective("alltoall", x, "", 0, "auto")
 
     def isend(self, x: Array, to: int, lane: int = 0) -> Pending:
         """Start to send `x` to rank `to`. Messages are not compared with other ranks' calls.
@@ -713,7 +752,7 @@ class Communicator:
         Args:   work: a function without arguments. If it calls collectives, it must fail on all of their ranks or on none.
                 slow: as for `on_root`; `work` then calls no collectives.
         Returns: this rank's result of `work`.
-        Raises: the HpcaiError or OSError of `work`; ranks on which `work` succeeded raise the error of the lowest failed rank.
+        Raises: the error of `work`; ranks on which `work` succeeded raise the error of the lowest failed rank.
 
         >>> from hpcai.comm import threads
         >>> threads.run(2, lambda comm: comm.on_all(lambda: comm.rank))
@@ -725,6 +764,10 @@ class Communicator:
             result = work()
         except (HpcaiError, OSError) as error:
             votes.first(self, pickles.picklable_error(error))
+            raise
+        except Exception as error:
+            with contextlib.suppress(RankMismatch, UsageError):  # a bug may have ended `work` between its collectives
+                votes.first(self, pickles.error_of_rank(error, self.rank))
             raise
         if (failure := votes.first(self, None)) is not None:
             raise failure
@@ -766,36 +809,112 @@ class Communicator:
 
     # Checks, and the dispatch to an algorithm.
 
-    def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-        """Run the collective on `x`: by one native call on the fast path, else by `_checked_collective`."""
+    def _copy_to_out(self, kind: str, out: Any, x: Any) -> Any:
+        """Copy the input to `out`, and return that."""
+        if type(x) is type(out) is np.ndarray and x.shape == out.shape and x.dtype == out.dtype and out.flags.writeable:
+            out[...] = x
+            return out
+        try:
+            operands.copy_to_out(kind, out, x)
+        except (TypeError, ValueError) as problem:
+            self._refuse(kind, problem)
+        return out
+
+    def _copy_to_chunk(self, out: Any, x: Any) -> Any:
+        """Copy the input of an all-gather to this rank's chunk of `out`, and return `out`."""
+        is_plain = type(x) is type(out) is np.ndarray and x.dtype == out.dtype and out.flags.carray
+        if is_plain and out.shape == (self.size, *x.shape):
+            out[self.rank] = x
+            return out
+        try:
+            operands.copy_to_chunk(out, x, self.rank, self.size)
+        except (TypeError, ValueError) as problem:
+            self._refuse("allgather", problem)
+        return out
+
+    def _refuse(self, kind: str, problem: Exception) -> NoReturn:
+        """Raise this rank's problem with the arguments of a call that has not begun. The other ranks raise RankMismatch."""
+        if self.size > 1:
+            self.guard.enter(kind)
+            try:
+                self._agree(kind, problem=problem)
+            except BaseException as error:
+                self.guard.failed(error)
+                raise
+            finally:
+                self.guard.leave()
+        raise problem
+
+    def _collective(self, kind: str, x: T, op: str, root: int, algorithm: str) -> T:
+        """Run the collective on `x`: by one native call on the fast path, else by `_checked_collective`. Return the result."""
         if algorithm != "auto":
-            self._checked_collective(kind, x, op, root, algorithm)
-            return
+            return self._checked_collective(kind, x, op, root, algorithm)
         try:
             status = self._fast_path(kind, x, op, root)
         except BaseException as error:
             self._note_interruption(error)
             raise
         if status:
-            self._leave_fast_path(status, kind, x, op, root)
+            return self._leave_fast_path(status, kind, x, op, root)
+        return x
 
     def _note_interruption(self, error: BaseException) -> None:
         """Close the guard if a signal handler has raised this error within the fast path, and not just after it."""
         if self._native is not None and self._native.interrupted:
             self.guard.failed(error)
 
-    def _leave_fast_path(self, status: int, kind: str, x: Array, op: str, root: int) -> None:
+    def _leave_fast_path(self, status: int, kind: str, x: T, op: str, root: int) -> T:
         """Raise the error of a call that the fast path has not completed, or run the call with all checks."""
         if status != node.NOT_HERE:
-            self._handle_failure(status, kind, x, op, root, "auto", None)
-        self._checked_collective(kind, x, op, root, "auto")
+            self._handle_failure(status, kind, cast(Array, x), op, root, "auto", None)
+        return self._checked_collective(kind, x, op, root, "auto")
 
-    def _checked_collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-        """Check the arguments, compare the call with the other ranks' calls, and run it."""
-        if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
+    def _checked_collective(self, kind: str, x: T, op: str, root: int, algorithm: str) -> T:
+        """Run the collective on a number or on an array of any library, and return the result."""
+        result: Any = x
+        if type(x) is np.ndarray:
+            self._on_array(kind, x, op, root, algorithm)
+        elif kind in ("allreduce", "broadcast", "allgather") and scalars.is_number(x):
+            result = self._on_number(kind, x, op, root, algorithm)
+        elif foreign.is_jax(x):
+            try:
+                copy = operands.readable(kind, x).copy()
+            except TypeError as problem:
+                self._refuse(kind, problem)
+            result = operands.like(self._collective(kind, copy, op, root, algorithm), x)
+        elif borrowed := foreign.borrow(x):
             with borrowed.using() as view:
                 self._collective(kind, view, op, root, algorithm)
-            return
+        else:
+            self._on_array(kind, cast(Array, x), op, root, algorithm)
+        return cast(T, result)
+
+    def _on_number(self, kind: str, x: Any, op: Any, root: int, algorithm: str = "auto") -> Any:
+        """Run a collective on a number, which no algorithm concerns. All ranks get the result of a reduction."""
+        if algorithm not in ALGORITHMS:
+            self._refuse(kind, ValueError(f"{kind}: unknown algorithm {algorithm!r}; there are {', '.join(ALGORITHMS)}"))
+        if kind == "broadcast":
+            return self.broadcast_object(x, root)
+        if kind == "allgather":
+            return self.allgather_object(x)
+        if type(op) is not str:
+            op = handles.operation(op, None) or op
+        if problem := checks.op_problem(kind, op) or scalars.problem(kind, x, op):
+            self._refuse(kind, problem)
+        slots = scalars.to_slots(x, op, self.size)
+        self._reduce_slots(kind, slots, op, root)
+        result = scalars.from_slots(slots, x, op, self.size)
+        return scalars.combine(self.allreduce_object, x, op, self.size) if result is None else result
+
+    @exclusive
+    def _reduce_slots(self, kind: str, slots: Array, op: str, root: int) -> None:
+        self._calls += 1
+        key = checks.key(self.rank, kind, None, op, root, "auto", None, self.guard.thread)
+        if self.size > 1 and (status := self._execute(key, "allreduce", slots, scalars.fold_of(op), 0, "auto")) != node.DONE:
+            self._handle_failure(status, kind, None, op, root, "auto", None)
+
+    def _on_array(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
+        """Check the arguments, compare the call with the other ranks' calls, and run it in place."""
         if type(op) is not str and (name := handles.operation(op, x)):
             self._collective(kind, x, name, root, algorithm)
             return
@@ -932,7 +1051,8 @@ class Communicator:
             return
         if ulfm.enabled() and len(calls.sides) == 1:
             raise RankFailed("all ranks make the same call, but their comparison came out wrong: a rank failed in it")
-        raise RankMismatch(mismatch.report(calls, self.size))
+        advice = f" {habits.OWN_ROWS}." if all(side.startswith("allgather of") for side in calls.sides) else ""
+        raise RankMismatch(mismatch.report(calls, self.size) + advice)
 
 
 alike = Communicator.on_all

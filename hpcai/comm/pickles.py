@@ -63,3 +63,10 @@ def picklable_error(error: Exception) -> Exception:
     except Exception:  # an error's own __reduce__ may raise anything
         pass
     return HpcaiError(f"{type(error).__name__}: {error}")
+
+
+def error_of_rank(error: Exception, rank: int) -> Exception:
+    """Return a copy of an error for the other ranks, with a note that tells where to find its traceback."""
+    copy: Exception = pickle.loads(pickle.dumps(picklable_error(error)))
+    copy.add_note(f"raised on rank {rank}")
+    return copy

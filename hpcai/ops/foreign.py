@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import importlib
 import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -15,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.text import one_line
-from hpcai.core.xp import Array, namespace, to_host
+from hpcai.core.xp import Array, bfloat16, namespace, to_host
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import import_cupy
 
@@ -131,6 +132,50 @@ def as_numpy(value: Any) -> Array:
     return to_host(view)
 
 
+def is_jax(x: Any) -> bool:
+    """Return whether `x` is an array of JAX, which is immutable."""
+    return isinstance(x, getattr(sys.modules.get("jax"), "Array", ()))
+
+
+def is_torch(x: Any) -> bool:
+    """Return whether `x` is a tensor of PyTorch."""
+    return isinstance(x, getattr(sys.modules.get("torch"), "Tensor", ()))
+
+
+def library_of(x: Any) -> str:
+    """Return the name by which `in_library` makes arrays like `x`. Unknown libraries count as numpy, on a GPU as cupy."""
+    if is_jax(x):
+        return "jax"
+    if is_torch(x):
+        return "torch.cuda" if x.is_cuda else "torch"
+    return "cupy" if is_on_gpu(x) else "numpy"
+
+
+def in_library(values: Array, library: str, like: Any = None) -> Any:
+    """Return a numpy array, which nobody else uses, as an array of a library.
+
+    library: as `library_of` names it.
+    like: an array of that library, whose device the result gets; by default it gets the current device.
+    """
+    if library == "numpy":
+        return values
+    if library == "cupy":
+        with _device_of(like):
+            return import_cupy().asarray(values)
+    if library == "jax":
+        jax = importlib.import_module("jax")
+        is_placed = like is not None and like.committed and (like.shape == values.shape or len(like.devices()) == 1)
+        return jax.device_put(values, like.sharding if is_placed else None)
+    torch = importlib.import_module("torch")
+    if values.dtype == bfloat16:
+        tensor = torch.from_numpy(values.view(np.int16)).view(torch.bfloat16)
+    else:
+        tensor = torch.from_numpy(values)
+    if library == "torch":
+        return tensor
+    return tensor.to("cuda" if like is None else like.device)
+
+
 def _interface_of(x: Any) -> dict[str, Any] | None:
     """Return the array's `__cuda_array_interface__`; None if it has none."""
     try:
@@ -145,10 +190,25 @@ def _device_of(view: Array) -> Any:
 
 
 def _host_view(x: Any, writable: bool) -> Array:
-    view = np.from_dlpack(x)
+    view = _tensor_view(x, writable) if is_torch(x) else np.from_dlpack(x)
     if writable and not view.flags.writeable:
         raise TypeError(NOT_WRITABLE)
     return view
+
+
+def _tensor_view(tensor: Any, writable: bool) -> Array:
+    """View a CPU tensor of PyTorch, also one of bf16, which numpy's DLPack lacks. A parameter is written only under no_grad."""
+    torch = sys.modules["torch"]
+    if tensor.requires_grad:
+        if writable and torch.is_grad_enabled():
+            raise TypeError("it requires a gradient; use tensor.detach(), or call under torch.no_grad()")
+        tensor = tensor.detach()
+    if tensor.dtype == torch.bfloat16:
+        return _tensor_view(tensor.view(torch.int16), writable).view(bfloat16)
+    if tensor.is_neg():  # DLPack would drop the sign
+        raise TypeError("its negation is pending; pass x.resolve_neg()")
+    view = np.from_dlpack(tensor)
+    return view if view.flags.writeable else tensor.numpy()  # before DLPack 1.0 every view was read-only
 
 
 def _is_read_only_by_dlpack(x: Any) -> bool:

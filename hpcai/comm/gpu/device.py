@@ -47,7 +47,7 @@ class DeviceComm(SplittableComm, Protocol):
     def _meet(self, kind: str) -> None:
         """Wait for the ranks of this node: a barrier inside a call of this kind."""
 
-    def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
+    def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> Array:
         """Run a collective on a host array."""
 
     def _agree(self, kind: str, x: Array, op: str = ..., choice: int = ..., problem: None = ..., algorithm: str = ...) -> None:

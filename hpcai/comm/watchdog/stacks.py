@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 from hpcai.comm import checks
 from hpcai.comm.launch.naming import rank_ranges
 from hpcai.core.version import PACKAGE_DIR
+from hpcai.core.xp import namespace
 
 T = TypeVar("T")
 
@@ -136,7 +137,10 @@ def _describe_call(frame: FrameType, inner: Any) -> str:
     values, name = frame.f_locals, frame.f_code.co_name
     kind = _STREAMS.get(name, name)
     comm, x = values["self"], values.get("x")
-    text = checks.describe(kind, x if hasattr(x, "dtype") else None, values.get("op", ""), values.get("root", 0), comm.calls)
+    array = x if isinstance(x, namespace(x).ndarray) else None
+    op = values.get("op", "")
+    root = values.get("root", 0)
+    text = checks.describe(kind, array, op if isinstance(op, str) else "", root if checks.is_integer(root) else 0, comm.calls)
     if inner is not comm and kind not in ("split", "split_by_node"):
         text += f", now among {rank_ranges(inner.transport.ranks)} of them"
     return text

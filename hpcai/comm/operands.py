@@ -1,0 +1,100 @@
+"""The arrays of calls that do not work in place: an input that is only read, and `out`. Both may be of any library."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm import checks
+from hpcai.core.text import one_line
+from hpcai.core.xp import Array, copy_into, namespace, to_host
+from hpcai.ops import foreign
+
+
+def readable(kind: str, x: Any) -> Array:
+    """Return an input as an array of numpy or cupy, with any strides. Raises: TypeError."""
+    name = f"{type(x).__module__}.{type(x).__qualname__}"
+    try:
+        if foreign.is_jax(x):
+            x = np.asarray(x)
+        elif foreign.is_foreign(x):
+            x = foreign.Borrowed(x, writable=False).view
+    except (TypeError, RuntimeError) as error:
+        raise TypeError(f"{kind} expected an array whose values it can read, got {name}: {one_line(error)}") from None
+    if problem := checks.type_problem(kind, x):
+        raise problem
+    view: Array = x
+    return view
+
+
+def on_host(kind: str, x: Any) -> Array:
+    """Return an input as an aligned numpy array in C order, which is a copy only if it must be. Raises: TypeError."""
+    return np.require(to_host(readable(kind, x)), requirements="CAE")
+
+
+def writable(kind: str, out: Any) -> Array:
+    """Return `out` as an array of numpy or cupy. Raises: TypeError, ValueError."""
+    if foreign.is_jax(out):
+        raise TypeError(f"{kind} expected an out that it can write to, got an array of JAX; drop out, and take the result")
+    borrowed = foreign.borrow(out)
+    view: Array = out if borrowed is None else borrowed.view
+    if isinstance(view, list | tuple) and kind == "alltoall":
+        raise TypeError(f"alltoall expected an array as out, got a {type(out).__name__}; for counts, call alltoallv(x, counts)")
+    if problem := checks.type_problem(f"out of {kind}", view):
+        raise problem
+    if not getattr(view.flags, "writeable", True):
+        raise ValueError(f"{kind} expected an out that it can write to, got a read-only array")
+    return view
+
+
+def checked_out(kind: str, out: Any, shape: tuple[int, ...], dtype: np.dtype) -> Array:
+    """Return `writable(kind, out)`, which must have this shape and dtype. Raises: TypeError, ValueError."""
+    view = writable(kind, out)
+    if view.shape != shape or view.dtype != dtype:
+        raise ValueError(f"{kind} expected out of {dtype}{list(shape)}, got {view.dtype}{list(view.shape)}")
+    return view
+
+
+def chunk_shape(out: Any, source: Array, chunk: slice) -> tuple[int, ...]:
+    """Return the shape of the `out` of a reduce-scatter, which must suit the chunk. Raises: TypeError, ValueError."""
+    view = writable("reduce_scatter", out)
+    length = chunk.stop - chunk.start
+    if view.size != length or view.dtype != source.dtype:
+        raise ValueError(f"reduce_scatter expected out of {source.dtype}[{length}], got {view.dtype}{list(view.shape)}")
+    return view.shape
+
+
+def store(out: Any, values: Array) -> None:
+    """Write the values to an `out` that has been checked."""
+    if borrowed := foreign.borrow(out):
+        with borrowed.using() as view:
+            copy_into(view, values)
+    else:
+        copy_into(out, values)
+
+
+def copy_to_out(kind: str, out: Any, x: Any) -> None:
+    """Copy the input to `out`, on which the call then works in place. Raises: TypeError, ValueError."""
+    source = readable(kind, x)
+    checked_out(kind, out, source.shape, source.dtype)
+    store(out, source)
+
+
+def copy_to_chunk(out: Any, x: Any, rank: int, size: int) -> None:
+    """Copy a rank's input of an all-gather to its chunk of `out`. Raises: TypeError, ValueError."""
+    source = readable("allgather", x)
+    view = writable("allgather", out)
+    if view.size != size * source.size or view.dtype != source.dtype or not view.flags.c_contiguous:
+        raise ValueError(
+            f"allgather expected out of {source.dtype}{[size, *source.shape]} or of as many elements, in C order, got "
+            f"{view.dtype}{list(view.shape)} with strides {view.strides}; for uneven parts, call allgatherv(x)"
+        )
+    copy_into(view.reshape(size, source.size)[rank], source.reshape(-1))
+
+
+def like(values: Array, x: Any) -> Any:
+    """Return a new array of numpy or cupy in the library of the input `x`, and on its device."""
+    if namespace(values) is not np and namespace(x) is not np:
+        return values
+    return foreign.in_library(to_host(values), foreign.library_of(x), x)
