@@ -10,8 +10,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from hpcai.comm import job
-from hpcai.comm.command import run_command
+from hpcai.comm.command import asks_help, run_command
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import Parser, argument, number, whole
 from hpcai.inference import weights
 from hpcai.inference.complete import TextGenerator
@@ -23,6 +24,10 @@ INPUT_POLL_S = 0.5
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Write the text to standard output as it comes, and return the exit code."""
+    if asks_help(sys.argv[1:] if arguments is None else arguments):
+        if launch().rank == 0:
+            _parser().print_help()
+        return 0
     return run_command("hpcai.generate", lambda: _generate(arguments))
 
 

@@ -139,6 +139,7 @@ def test_help_before_a_command_shows_its_help(name, tmp_path):
         ("", 0, "usage:"),
         ("trian", 2, "expected a command"),
         ("train --help-all", 0, "usage:"),
+        ("help generate", 0, "usage:"),
         ("doctor --compress --help-all", 0, "--robust RULE"),
     ],
 )
