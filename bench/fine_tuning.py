@@ -22,6 +22,7 @@ import numpy as np
 import hpcai
 from bench import harness
 from hpcai.checkpoint import finding
+from hpcai.checkpoint.described import StoredModel
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena
 from hpcai.core.packing import packing_of
@@ -86,7 +87,8 @@ def rival_model(name: str, options: Options, replica: Replica, folder: Path) -> 
     import peft
 
     factors = arena.views(replica.params, replica.model.layout)
-    adapter_files.write_factors(factors, identity.of(options, replica), finding.newest(name), name, folder)
+    described = StoredModel.parse(identity.of(options, replica), replica.inputs)
+    adapter_files.write_factors(factors, described, finding.newest(name), name, folder)
     model = peft.PeftModel.from_pretrained(model, folder, is_trainable=True)
     for module in model.modules():  # the matrices that hpcai joins have one A
         for first, *others in (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")):

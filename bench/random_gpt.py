@@ -36,5 +36,6 @@ def restored(mesh: Mesh | None = None, shape: gpt.Shape = SHAPE, scale: float = 
     for layer in params:
         for key, x in layer.items():
             x *= scale if key in ("weight", "token") and x.ndim == 2 else 1
-    identity = {"model": "gpt", **shape._asdict(), "parameters": [piece[:2] for piece in models.pieces(whole, whole)]}
+    parameters = [piece[:2] for piece in models.pieces(whole, whole)]
+    identity = {"model": "gpt", "dtype": "f32", **shape._asdict(), "parameters": parameters}
     return Restored(stages.model, params, {"classes": shape.tokens}, identity, "", "random", mesh, stages)

@@ -14,6 +14,7 @@ import numpy as np
 
 from hpcai.checkpoint import finding, format
 from hpcai.checkpoint.contents import FlatLayout
+from hpcai.checkpoint.described import StoredAdapters, StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core import arena
@@ -47,16 +48,16 @@ def base_of(source: CheckpointReader) -> CheckpointReader | None:
     The first call for a reader reads the whole base model to check it. Make that call on one rank, and send the reader on.
     Raises: CheckpointError if that model is gone or has changed.
     """
-    identity = source.meta["identity"]
-    if source.base is not None or "base" not in identity:
+    if source.base is not None or (stored := source.described.adapters) is None:
         return source.base
-    places, problem = source.meta.get("base") or ["an unknown model"], "is not there"
+    places = source.record.base_places or ("an unknown model",)
+    problem = "is not there"
     for place in places:
         if place != places[0] and not os.path.exists(place):  # a relative path from another folder is no name on the hub
             continue
         try:
             base = finding.newest(place)
-            if base.has_digest(identity["base"]):
+            if base.has_digest(stored.base_digest):
                 source.base = base
                 return base
             problem = "has changed since"
@@ -77,9 +78,14 @@ def merged_identity(source: CheckpointReader) -> dict[str, Any]:
     return own | {"parameters": merged_identity(base)["parameters"]}
 
 
+def merged_model(source: CheckpointReader) -> StoredModel:
+    """Return the description of a checkpoint's model as one without adapters. Raises: CheckpointError."""
+    return StoredModel.parse(merged_identity(source), source.meta.get("inputs"))
+
+
 def factors(source: CheckpointReader) -> dict[str, Array]:
     """Return the whole factors of a checkpoint's adapters, by name. Raises: CheckpointError."""
-    layout = arena.layout({name: tuple(shape) for name, shape in source.meta["identity"]["parameters"]})
+    layout = arena.layout(source.described.shapes)
     flat = np.zeros(layout.size, source.dtypes["params"])
     format.fill(flat, "params", format.whole_layout(layout), [slice(0, flat.size)], source)
     return arena.views(flat, layout)
@@ -87,7 +93,7 @@ def factors(source: CheckpointReader) -> dict[str, Array]:
 
 def merged_array(source: CheckpointReader, name: str) -> Array:
     """Return one whole parameter of a checkpoint, with its adapters' terms. Raises: CheckpointError."""
-    layout = arena.layout({name: tuple(dict(merged_identity(source)["parameters"])[name])})
+    layout = arena.layout({name: merged_model(source).shapes[name]})
     flat = np.zeros(layout.size, source.dtypes["params"])
     fill_merged(flat, format.whole_layout(layout), [slice(0, flat.size)], source)
     return arena.views(flat, layout)[name]
@@ -103,8 +109,10 @@ def fill_merged(into: Array, target: FlatLayout, slices: Sequence[slice], source
         return
     fill_merged(into, target, slices, base)
     by_name = factors(source)
-    _add_terms(into, target, by_name, source)
-    _add_token_rows(into, target, by_name, source)
+    stored = source.described.adapters
+    assert stored is not None
+    _add_terms(into, target, by_name, stored, source.path)
+    _add_token_rows(into, target, by_name, stored, source.path)
 
 
 def rows_name(matrix: str) -> str:
@@ -112,28 +120,28 @@ def rows_name(matrix: str) -> str:
     return f"{matrix.removesuffix('.token')}.lora_rows"
 
 
-def _add_token_rows(into: Array, target: FlatLayout, by_name: Mapping[str, Array], source: CheckpointReader) -> None:
-    tokens = np.array(source.meta["identity"].get("lora_tokens", ()), np.int64)
+def _add_token_rows(into: Array, target: FlatLayout, by_name: Mapping[str, Array], stored: StoredAdapters, path: str) -> None:
+    tokens = np.array(stored.tokens, np.int64)
     for part in target.parts:
         if part.name not in TOKEN_MATRICES or not len(tokens):
             continue
         rows = by_name.get(rows_name(part.name))
         if rows is None or rows.shape != (len(tokens), part.shape[1]) or tokens.max() >= part.shape[0]:
-            raise CheckpointError(f"{source.path} has rows of tokens that do not fit {part.name} of its base model")
+            raise CheckpointError(f"{path} has rows of tokens that do not fit {part.name} of its base model")
         (first, stop), columns = part.box
         is_own = (first <= tokens) & (tokens < stop)
         part.view(into, part.box)[tokens[is_own] - first] += rows[is_own, slice(*columns)]
 
 
-def _add_terms(into: Array, target: FlatLayout, by_name: Mapping[str, Array], source: CheckpointReader) -> None:
-    scale = source.meta["identity"]["lora_alpha"] / source.meta["identity"]["lora_rank"]
+def _add_terms(into: Array, target: FlatLayout, by_name: Mapping[str, Array], stored: StoredAdapters, path: str) -> None:
+    scale = stored.alpha / stored.rank
     for name, shape, box, start in target.parts:
         layer, _, key = name.rpartition(".")
         left, right = by_name.get(f"{layer}.lora_left"), by_name.get(f"{layer}.lora_right")
         if key != "weight" or left is None:
             continue
         if right is None or left.shape[:-1] != shape[:-1] or right.shape != (left.shape[-1], shape[-1]):
-            raise CheckpointError(f"{source.path} has an adapter that does not fit {name} of its base model")
+            raise CheckpointError(f"{path} has an adapter that does not fit {name} of its base model")
         *rows, columns = (slice(*span) for span in box)
         term = (scale * left[tuple(rows)].reshape(-1, len(right))) @ right[:, columns]
         into[start : start + term.size] += term.reshape(-1)

@@ -18,6 +18,7 @@ from hpcai.checkpoint import boxes, consistency, rank_shards, shards, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import KINDS, ArraySpan, FlatLayout, Kind, Manifest, Shard, spans_of
+from hpcai.checkpoint.described import RunRecord, StoredModel
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
@@ -70,6 +71,16 @@ class CheckpointReader:
     def path(self) -> str:
         """The checkpoint's path or URL, for messages."""
         return self.store.path(self.name)
+
+    @property
+    def described(self) -> StoredModel:
+        """What the manifest says about the model."""
+        return StoredModel.parse(self.meta["identity"], self.meta.get("inputs"))
+
+    @property
+    def record(self) -> RunRecord:
+        """What the manifest says about the run that wrote it."""
+        return RunRecord.parse(self.meta)
 
     @property
     def digest(self) -> str:
@@ -347,8 +358,7 @@ def content(reader: CheckpointReader) -> Checkpoint:
 
 def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
     """Return a checkpoint's arrays in the layout of one process."""
-    shapes = {name: tuple(shape) for name, shape in reader.meta["identity"]["parameters"]}
-    whole = whole_layout(arena.layout(shapes))
+    whole = whole_layout(arena.layout(reader.described.shapes))
     arrays: dict[str, Array] = {}
     everything = [slice(0, whole.size)]
     residuals = [name for name in ("memory", "residual") if name in reader.dtypes]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from math import prod
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,6 +11,7 @@ import numpy as np
 
 from hpcai.checkpoint import adapters, bundle, consistency, finding, format
 from hpcai.checkpoint.contents import Manifest
+from hpcai.checkpoint.described import RunRecord, StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
@@ -42,6 +43,15 @@ class Weights(NamedTuple):
     ranges: Mapping[str, tuple[float, float]] = {}
     untrained: Mapping[str, Array] = {}
 
+    @property
+    def described(self) -> StoredModel:
+        """`identity` and `inputs` as a typed description of the model."""
+        return StoredModel.parse(self.identity, self.inputs)
+
+    def require_unquantised(self, action: str) -> None:
+        """Raise CheckpointError for a quantised model. action: completes "which cannot be"."""
+        _require_unquantised(self.path, self.described, self.parents, action)
+
 
 def _as_written(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
     if "inputs" not in meta:
@@ -57,9 +67,9 @@ def read(path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, A
     """
     reader = finding.newest(path).fetch()
     meta, arrays = completed(reader.meta, reader.path), arrays_of(reader)
-    parents = tuple(meta.get("parents") or ())
+    parents = reader.record.parents
     ranges = (meta.get("strategy") or {}).get("ranges", {})
-    identity = adapters.merged_identity(reader) if "base" in meta["identity"] else meta["identity"]
+    identity = adapters.merged_identity(reader) if reader.described.adapters else meta["identity"]
     return Weights(
         arrays, identity, meta["inputs"], reader.path, meta.get("encoding"), parents, ranges, bundle.untrained_of(reader)
     )
@@ -67,7 +77,7 @@ def read(path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, A
 
 def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
     """Return the whole arrays of an opened checkpoint by name. Raises: CheckpointError."""
-    layout = arena.layout({name: tuple(shape) for name, shape in adapters.merged_identity(reader)["parameters"]})
+    layout = arena.layout(adapters.merged_model(reader).shapes)
     flat = np.zeros(layout.size, reader.dtypes["params"])
     adapters.fill_merged(flat, format.whole_layout(layout), [slice(0, flat.size)], reader)
     levels = reader.whole("levels", 0) if "levels" in reader.dtypes else np.empty(0, np.int8)
@@ -85,11 +95,14 @@ def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
 
 
 def require_unquantised(path: str, meta: Mapping[str, Any], action: str) -> None:
-    """Raise CheckpointError for a quantised model. meta: has `identity` and `parents`. action: completes "which cannot be"."""
-    if form := meta["identity"].get("quantized"):
-        parents = meta.get("parents")
+    """Raise CheckpointError for a quantised model. meta: its manifest's. action: completes "which cannot be"."""
+    _require_unquantised(path, StoredModel.parse(meta["identity"], None), RunRecord.parse(meta).parents, action)
+
+
+def _require_unquantised(path: str, model: StoredModel, parents: Sequence[Mapping[str, str]], action: str) -> None:
+    if model.quantized:
         source = parents[-1]["path"] if parents else "the checkpoint that it was made of"
-        raise CheckpointError(f"{path} has a model of {form}, which cannot be {action}; give {source}")
+        raise CheckpointError(f"{path} has a model of {model.quantized}, which cannot be {action}; give {source}")
 
 
 def require_run(checkpoint: CheckpointReader) -> None:
@@ -134,7 +147,7 @@ def write(weights: Weights, folder: Path) -> str:
     levels = {name: array for name, array in weights.arrays.items() if array.dtype in (np.int8, int4)}
     shapes = {name: array.shape for name, array in weights.arrays.items() if name not in levels}
     layout = arena.layout(shapes)
-    flat = np.zeros(layout.size, np.float64 if weights.identity["dtype"] == "f64" else np.float32)
+    flat = np.zeros(layout.size, np.float64 if weights.described.dtype == "f64" else np.float32)
     for name, view in arena.views(flat, layout).items():
         view[...] = weights.arrays[name]
     packed = np.concatenate([np.empty(0, np.int8), *map(_pack_levels, levels.values())])

@@ -31,7 +31,7 @@ from hpcai.core.xp import Array
 from hpcai.data import older, text
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.export import gpt2, peft, pretrained, tensors
-from hpcai.nn import quantised, table, untrained
+from hpcai.nn import quantised, untrained
 
 FORMATS = ("checkpoint", "hf", "hf-gpt2", "onnx", "onnx-cached", "peft", "safetensors", "torch-state-dict")
 
@@ -85,9 +85,7 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
         return
     model = weights.read(checkpoint, older.completed)
     if form == "checkpoint":
-        weights.require_unquantised(
-            model.path, {"identity": model.identity, "parents": model.parents}, "exported as a checkpoint"
-        )
+        model.require_unquantised("exported as a checkpoint")
         parent = privacy.parent("export", finding.newest(model.path))
         path.mkdir(parents=True)
         weights.write(model._replace(parents=(*model.parents, parent)), path)
@@ -100,7 +98,7 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
 
         path.write_bytes(onnx_file.content(model, cached=form == "onnx-cached"))
         return
-    arrays = quantised.dequantise_all(model.arrays, model.identity.get("group", 0))
+    arrays = quantised.dequantise_all(model.arrays, model.described.group)
     model = model._replace(arrays=untrained.for_file(untrained.ParametersWithState(arrays, model.untrained)))
     if form == "safetensors":
         tensors.write_tensors(model.arrays, path)
@@ -132,15 +130,16 @@ def _import(source: str, run: Path) -> None:
     if ignored := config.not_applied(folder):
         message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
         log.warn(message, "hpcai.export")
-    if not (folder / text.FILE).is_file() and model.inputs["classes"] != text.BYTES.size:
-        raise UsageError(f"{source} has {model.inputs['classes']:,} tokens but no {text.FILE}: save its tokenizer there too")
+    tokens = model.described.inputs.classes
+    if not (folder / text.FILE).is_file() and tokens != text.BYTES.size:
+        raise UsageError(f"{source} has {tokens:,} tokens but no {text.FILE}: save its tokenizer there too")
     if privacy.spent(original := finding.newest(source)):
         model = model._replace(parents=(*model.parents, privacy.parent("import", original)))
     run.mkdir(parents=True)
     weights.write(model, run)
     pretrained.copy_files(source, run)
     copy = run / text.FILE
-    if model.inputs["classes"] == text.BYTES.size and copy.is_file() and copy.read_bytes() == gpt2.bytes_tokenizer():
+    if tokens == text.BYTES.size and copy.is_file() and copy.read_bytes() == gpt2.bytes_tokenizer():
         copy.unlink()
 
 
@@ -151,16 +150,17 @@ def state_dict(weights: Weights) -> dict[str, Array]:
     nn.Conv2d or nn.GroupNorm with the name of each such layer, and its images are (channels, height, width). Parameters of other
     layers, and of a user's own model, are unchanged.
     """
-    if weights.inputs["own_model"] or weights.identity["model"] not in table.MODELS:
+    described = weights.described
+    if not described.is_builtin:
         return weights.arrays
-    if weights.identity["model"] == "llama":
+    if described.name == "llama":
         converted = pretrained.tensors(weights)
         return {"lm_head.weight": converted["model.embed_tokens.weight"]} | converted
-    if weights.identity["model"] == "gpt":
+    if described.name == "gpt":
         converted = gpt2.tensors(weights)
         return converted | {"lm_head.weight": converted.get("lm_head.weight", converted["transformer.wte.weight"])}
     converted, channels = dict(weights.arrays), 0  # channels: of the previous matrix, if it was a convolution
-    for layer in table.rebuild(weights.identity, weights.inputs).layers:
+    for layer in described.build().layers:
         if not layer.matrix:
             continue
         name = f"{layer.name}.{layer.matrix}"

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from hpcai.checkpoint.pretrained import hub
-from hpcai.checkpoint.pretrained.gpt2 import FIXED_SETTINGS, GELUS, TRANSPOSED, hf_shape, names
+from hpcai.checkpoint.pretrained.gpt2 import TRANSPOSED, config_of, hf_shape, names, require_representable
 from hpcai.checkpoint.weights import Weights
 from hpcai.checkpoint.weights import read as read_weights
 from hpcai.core.xp import Array
@@ -22,25 +22,18 @@ from hpcai.export.tensors import write_tensors
 
 def require(weights: Weights) -> None:
     """Raise UsageError for a model that GPT-2 cannot represent."""
-    identity = weights.identity
-    if identity["model"] == "llama":
-        raise UsageError(f"{weights.path} has model llama, which is no GPT-2; take --to hf")
-    if identity["model"] != "gpt" or weights.inputs["own_model"]:
-        raise UsageError(f"{weights.path} has model {identity['model']}; GPT-2 is for --model gpt, --to safetensors for all")
-    if identity["norm"] != "layer":
-        raise UsageError(f"{weights.path} has --norm {identity['norm']}, which GPT-2 does not know; take --to safetensors")
-    if (identity.get("head_width") or identity["width"] / identity["heads"]) * identity["heads"] != identity["width"]:
-        raise UsageError(
-            f"{weights.path} has {identity['heads']} heads of width {identity['head_width']}, but those of GPT-2 are together as "
-            f"wide as its activations, here {identity['width']}; take --to safetensors"
-        )
+    described = weights.described
+    if not described.is_language:
+        raise UsageError(f"{weights.path} has model {described.name}; GPT-2 is for --model gpt, --to safetensors for all")
+    require_representable(described.transformer, weights.path)
 
 
 def tensors(weights: Weights) -> dict[str, Array]:
     """Return a gpt's parameters with the names and shapes of transformers. Raises: UsageError for another model."""
     require(weights)
-    identity, converted = weights.identity, dict[str, Array]()
-    for ours, theirs in names(identity["layers"], identity["tied"]).items():
+    model = weights.described.transformer
+    converted: dict[str, Array] = {}
+    for ours, theirs in names(model.layers, model.tied).items():
         array = weights.arrays[ours]
         shape = hf_shape(ours, array.shape)
         matrix = array.reshape(shape[::-1]).T if ours.endswith(TRANSPOSED) else array.reshape(shape)
@@ -53,24 +46,10 @@ def write(weights: Weights, folder: Path, tokenizer: bytes | None) -> None:
 
     Raises: UsageError, OSError.
     """
-    converted, identity, ends = tensors(weights), weights.identity, weights.inputs.get("eos_token_ids") or []
-    positions = len(weights.arrays["embedding.position"])
-    config = FIXED_SETTINGS | {
-        "architectures": ["GPT2LMHeadModel"],
-        "activation_function": next(name for name, ours in GELUS.items() if ours == identity.get("gelu", "exact")),
-        "vocab_size": weights.inputs["classes"],
-        "n_positions": positions,
-        "n_embd": identity["width"],
-        "n_layer": identity["layers"],
-        "n_head": identity["heads"],
-        "n_inner": identity.get("hidden_width"),
-        "tie_word_embeddings": identity["tied"],
-        "bos_token_id": None,
-        "eos_token_id": ends if ends[1:] else next(iter(ends), None),
-        "dtype": "float32",
-    }
-    config |= dict.fromkeys(("resid_pdrop", "embd_pdrop"), identity["dropout"]) | {"attn_pdrop": 0.0}
-    tokenizer_config = {"tokenizer_class": "PreTrainedTokenizerFast", "model_max_length": positions}
+    converted = tensors(weights)
+    described = weights.described
+    config = config_of(described.transformer, described.inputs.eos_token_ids, weights.path)
+    tokenizer_config = {"tokenizer_class": "PreTrainedTokenizerFast", "model_max_length": described.transformer.max_positions}
     write_tensors(converted, folder / "model.safetensors")
     (folder / "config.json").write_text(json.dumps(config, indent=2) + "\n")
     (folder / "tokenizer.json").write_bytes(tokenizer or bytes_tokenizer())

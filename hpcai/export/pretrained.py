@@ -20,8 +20,6 @@ from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import UsageError
 from hpcai.export import gpt2
 from hpcai.export.tensors import write_tensors
-from hpcai.nn import table
-from hpcai.nn.transformer import Architecture
 
 SHORT = {"bfloat16": bfloat16, "float16": np.dtype(np.float16)}
 
@@ -31,10 +29,11 @@ def write(weights: Weights, folder: Path) -> None:
 
     Weights keep the 16 bits of the original model if that rounds none of them; trained weights are f32.
     """
-    if weights.identity["model"] not in table.LANGUAGE or weights.inputs["own_model"]:
-        raise UsageError(f"expected a gpt or a llama, got {weights.identity['model']} in {weights.path}; take --to safetensors")
+    described = weights.described
+    if not described.is_language:
+        raise UsageError(f"expected a gpt or a llama, got {described.label} in {weights.path}; take --to safetensors")
     config = _original_config(weights)
-    if config is None and weights.identity["model"] == "gpt":
+    if config is None and described.transformer.family == "gpt":
         gpt2.write(weights, folder, None)
     else:
         config = config or _llama_config(weights)
@@ -48,9 +47,9 @@ def write(weights: Weights, folder: Path) -> None:
         write_tensors(converted, folder / hub.WEIGHTS)
         (folder / hub.CONFIG).write_text(json.dumps(config, indent=2) + "\n")
         (folder / text.FILE).write_bytes(gpt2.bytes_tokenizer())
-        if "config" not in weights.inputs:
+        if described.inputs.config is None:
             (folder / "tokenizer_config.json").write_text('{"tokenizer_class": "PreTrainedTokenizerFast"}\n')
-    if weights.inputs["classes"] != text.BYTES.size:  # tokens are not bytes, even if the model's own tokenizer is missing
+    if described.inputs.classes != text.BYTES.size:  # tokens are not bytes, even if the model's own tokenizer is missing
         (folder / text.FILE).unlink()
     copy_files(weights.path, folder)
 
@@ -78,45 +77,21 @@ def _translated(config: dict[str, Any]) -> Translation:
 
 def _original_config(weights: Weights) -> dict[str, Any] | None:
     """Return the config.json that the model came with; None if there is none, or if the model has changed its form since."""
-    config = weights.inputs.get("config")
-    if not isinstance(config, dict):
+    described = weights.described
+    if described.inputs.config is None:
         return None
-    model, identity = _translated(config), weights.identity
-    defining = [name for name in ("heads", "gelu") if name in model.options] + ["architecture"] * (identity["model"] == "llama")
-    is_same = model.shapes == {name: array.shape for name, array in weights.arrays.items()}
-    return dict(config) if is_same and all(identity.get(name) == model.options[name] for name in defining) else None
+    original = _translated(described.inputs.config)
+    if original.shapes != {name: array.shape for name, array in weights.arrays.items()}:
+        return None
+    before = original.transformer
+    now = described.transformer
+    if (now.heads, now.gelu) != (before.heads, before.gelu):
+        return None
+    if now.family == "llama" and now.architecture != before.architecture:
+        return None
+    return dict(described.inputs.config)
 
 
 def _llama_config(weights: Weights) -> dict[str, Any]:
-    """Return the config of a LlamaForCausalLM. Raises: UsageError for an architecture that this class does not have."""
-    identity, ends = weights.identity, weights.inputs.get("eos_token_ids")
-    style, plain = Architecture.from_json(identity.get("architecture")), Architecture()
-    flags = {key: names[0] in style.biases for key, names in llama.BIASES.items()}
-    biases = {name for key, names in llama.BIASES.items() if flags[key] for name in names}
-    free = ("positions", "epsilon", "rope", "gelu", *["biases"] * (biases == {*style.biases}))
-    others = [name for name in style._fields if name not in free and getattr(style, name) != getattr(plain, name)]
-    others += ["partial_rotary_factor"] * (style.rope.get("partial_rotary_factor", 1) != 1)
-    others += ["longrope"] * (style.rope.get("rope_type") == "longrope")
-    if others:
-        raise UsageError(f"{weights.path} has {others[0]} in its --architecture, which a Llama lacks; take --to safetensors")
-    rope = {"rope_type": "default", "rope_theta": 10000.0, **style.rope}
-    return flags | {
-        "architectures": [llama.FAMILIES["llama"].name],
-        "model_type": "llama",
-        "vocab_size": weights.inputs["classes"],
-        "hidden_size": identity["width"],
-        "intermediate_size": identity["hidden_width"] or 4 * identity["width"],
-        "num_hidden_layers": identity["layers"],
-        "num_attention_heads": identity["heads"],
-        "num_key_value_heads": identity["kv_heads"] or identity["heads"],
-        "head_dim": identity["head_width"] or identity["width"] // identity["heads"],
-        "hidden_act": "gelu_pytorch_tanh" if style.gelu else "silu",
-        "max_position_embeddings": table.longest_sequence(identity),
-        "rms_norm_eps": style.epsilon,
-        "rope_theta": rope["rope_theta"],  # the form that transformers 4 and 5 both read
-        "rope_scaling": None if rope["rope_type"] == "default" else rope,
-        "tie_word_embeddings": identity["tied"],
-        "bos_token_id": None,
-        "eos_token_id": ends or None,
-        "dtype": "float32",
-    }
+    described = weights.described
+    return llama.config_of(described.transformer, described.inputs.eos_token_ids, weights.path)

@@ -69,7 +69,7 @@ class TextGenerator:
         with self._raising_everywhere():
             self._comm = comm = job.default(comm)
             if not mesh and comm.size > 1:
-                mesh = comm.on_root(lambda: default_mesh(finding.newest(str(checkpoint)).meta, comm.size))
+                mesh = comm.on_root(lambda: default_mesh(finding.newest(str(checkpoint)).described, comm.size))
             rank_mesh = meshes.mesh(comm, meshes.sizes(mesh, comm.size))
             restored = with_sparse_kernels(restore(str(checkpoint), rank_mesh, quantize=quantize))
             self._engine = Engine(restored, slots=restored.mesh.pp.size, cache_tokens=0, quantize=quantize, speculate=speculate)

@@ -26,7 +26,6 @@ from hpcai.inference.weights import PackedLinear
 from hpcai.nn import memory
 from hpcai.nn.grouped import Heads
 from hpcai.nn.layers import Layer, Params
-from hpcai.nn.transformer import Architecture
 from hpcai.ops import generation
 from hpcai.ops.generation import Call
 from hpcai.ops.packed import PAGE, padded
@@ -95,16 +94,21 @@ class ModelRunner:
     """
 
     def __init__(self, restored: Restored, pages: int, quantize: str = ""):
-        identity, self._bits = restored.identity, weights.bits_of(quantize)
-        if quantize and "quantized" in identity:
-            raise UsageError(f"{restored.path} is quantised already, to {identity['quantized']}; leave out --quantize")
-        self.tp, self.tanh_gelu, self._width = restored.mesh.tp, identity.get("gelu") == "tanh", identity["width"]
-        self._style, self._gated = Architecture.from_json(identity.get("architecture")), identity["model"] != "gpt"
+        described = restored.described
+        self._bits = weights.bits_of(quantize)
+        if quantize and described.quantized:
+            raise UsageError(f"{restored.path} is quantised already, to {described.quantized}; leave out --quantize")
+        model = described.transformer
+        self.tp = restored.mesh.tp
+        self.tanh_gelu = model.gelu == "tanh"
+        self._width = model.width
+        self._style = model.architecture
+        self._gated = model.family == "llama"
         self._layers = {layer.name: (layer, params) for layer, params in zip(restored.model.layers, restored.params, strict=True)}
-        tokens = restored.encoding["classes"]
+        tokens = model.tokens
         self._token_ranges = [range(r * tokens // self.tp.size, (r + 1) * tokens // self.tp.size) for r in range(self.tp.size)]
         self._kept = np.dtype(bfloat16 if quantize else F32)  # of the embedding, and of grouped-query attention's cache
-        restored.mesh.world.on_all(lambda: self._load(pages, identity["heads"] // self.tp.size))
+        restored.mesh.world.on_all(lambda: self._load(pages, model.heads // self.tp.size))
         self._rotaries = {id(branch.heads.rotary): branch.heads.rotary for branch in self.branches if branch.heads}
         self._plans: dict[int, list[Call]] = {}
         self._buffers, self._tables, self._gathered = self._allocate(1), np.empty(0), np.empty(0, F32)

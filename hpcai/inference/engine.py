@@ -22,7 +22,7 @@ from hpcai.inference.grammar import JsonGrammars
 from hpcai.inference.model import Restored
 from hpcai.inference.sampling import SamplingParams
 from hpcai.inference.scheduler import MAX_GUESSES, ScheduledBatch, Scheduler, Sequence
-from hpcai.nn import memory, table
+from hpcai.nn import memory
 from hpcai.ops import random
 from hpcai.ops.packed import PAGE
 
@@ -93,21 +93,23 @@ class Engine:
                 speculate: the most guessed tokens that a step checks; see Sequence.guess. Outputs stay the same.
         Raises: UsageError for another model, and for invalid options.
         """
-        if restored.identity["model"] not in table.LANGUAGE:
-            raise UsageError(f"{restored.path} has the model {restored.identity['model']}; text comes from a gpt or a llama")
-        self.context = table.longest_sequence(restored.identity)
-        self.vocabulary = restored.encoding["classes"]
+        described = restored.described
+        if not described.is_language:
+            raise UsageError(f"{restored.path} has the model {described.label}; text comes from a gpt or a llama")
+        self.context = described.transformer.max_positions
+        self.vocabulary = described.transformer.tokens
         if not isinstance(speculate, int) or not 0 <= speculate <= MAX_GUESSES:
             raise UsageError(f"--speculate: expected a whole number from 0 to {MAX_GUESSES}, got {speculate!r}")
-        self._eos = tuple((token,) for token in restored.encoding.get("eos_token_ids") or ())
+        self._eos = tuple((token,) for token in described.inputs.eos_token_ids)
         self.grammars = JsonGrammars()  # replaced by a caller that has the tokenizer
-        most_pages = memory_check.cache_pages(restored.identity, self.vocabulary, restored.mesh, quantize)
+        most_pages = memory_check.cache_pages(described, restored.mesh, quantize)
         self.context = min(self.context, most_pages * PAGE)
         self.pp, context_pages = restored.mesh.pp, -(-self.context // PAGE)
         if cache_tokens is None:
             cache_tokens = min(slots * self.context // 4, most_pages * PAGE)
         self.pages = max(context_pages, -(-cache_tokens // PAGE))
-        self._runner, self._width = ModelRunner(restored, self.pages, quantize), restored.identity["width"]
+        self._runner = ModelRunner(restored, self.pages, quantize)
+        self._width = described.transformer.width
         self._tp, self.weight_bytes = restored.mesh.tp, self._runner.weight_bytes
         self._scheduler = Scheduler(slots, self.pages, context_pages, max(most_rows, slots), self.pp.size, speculate)
         self._batches = deque[ScheduledBatch | None]([None] * self.pp.size, self.pp.size)  # the batch of each stage

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from math import prod
-from typing import Any
+from math import ceil, prod
 
+from hpcai.checkpoint.described import StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm.launch.launcher import launch
@@ -29,20 +28,22 @@ def free_for_a_rank(mesh: Mesh) -> tuple[int, int]:
     return world.allreduce_object((max(0, min(shared // ranks, memory.limit() or shared)), ranks), min)
 
 
-def engine_bytes(identity: Mapping[str, Any], tokens: int, quantize: str) -> int:
+def engine_bytes(described: StoredModel, quantize: str) -> int:
     """Return the bytes of an Engine's weights on all ranks of a replica together, without the scales of quantised matrices."""
-    in_blocks = sum(prod(shape) for name, shape in identity["parameters"] if name.startswith("block"))
-    bits, table = bits_of(quantize), tokens * int(identity["width"])
+    in_blocks = sum(prod(shape) for name, shape in described.shapes.items() if name.startswith("block"))
+    bits = bits_of(quantize)
+    table = described.transformer.tokens * described.transformer.width
     return int(in_blocks * bits + table * (max(bits, HEAD_BITS) + (16 if quantize else 32))) // 8
 
 
-def require(source: CheckpointReader, identity: Mapping[str, Any], mesh: Mesh, quantize: str | None) -> None:
+def require(source: CheckpointReader, described: StoredModel, mesh: Mesh, quantize: str | None) -> None:
     """Raise UsageError, on all ranks alike, if the weights do not fit into memory. Collective. quantize: as for `restore`."""
-    parameters, parts = sum(prod(shape) for _, shape in identity["parameters"]), mesh.tp.size * mesh.pp.size
+    parameters = sum(map(prod, described.shapes.values()))
+    parts = mesh.tp.size * mesh.pp.size
 
     def needed(form: str | None) -> int:
         restored = 0 if form is not None and isinstance(source, PretrainedReader) else 4 * parameters
-        return restored + (0 if form is None else engine_bytes(identity, source.meta["inputs"]["classes"], form))
+        return restored + (0 if form is None else engine_bytes(described, form))
 
     (free, ranks), total = free_for_a_rank(mesh), needed(quantize)
     if total <= free * parts:
@@ -58,10 +59,12 @@ def require(source: CheckpointReader, identity: Mapping[str, Any], mesh: Mesh, q
     )
 
 
-def cache_pages(identity: Mapping[str, Any], tokens: int, mesh: Mesh, quantize: str) -> int:
+def cache_pages(described: StoredModel, mesh: Mesh, quantize: str) -> int:
     """Return how many pages of the KV cache fit beside an Engine's weights, which are not packed yet. Collective."""
-    heads, d = identity.get("kv_heads") or identity["heads"], identity.get("head_width") or identity["width"] // identity["heads"]
-    itemsize = 2 if quantize and identity["model"] == "llama" else 4
-    page_bytes = -(-identity["layers"] // mesh.pp.size) * -(-heads // mesh.tp.size) * PAGE * (d + padded(d)) * itemsize
-    packed = 0 if "quantized" in identity else engine_bytes(identity, tokens, quantize) // (mesh.tp.size * mesh.pp.size)
+    model = described.transformer
+    itemsize = 2 if quantize and model.family == "llama" else 4
+    layers = ceil(model.layers / mesh.pp.size)
+    heads = ceil(model.kv_heads / mesh.tp.size)
+    page_bytes = layers * heads * PAGE * (model.head_width + padded(model.head_width)) * itemsize
+    packed = 0 if described.quantized else engine_bytes(described, quantize) // (mesh.tp.size * mesh.pp.size)
     return max(1, int(CACHE_SHARE * (free_for_a_rank(mesh)[0] - packed) // page_bytes))

@@ -5,7 +5,6 @@ Pruned matrices, which are mostly zero, can be multiplied by the sparse kernel.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -16,6 +15,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.checkpoint import adapters, boxes, finding, format, weights
 from hpcai.checkpoint.contents import FlatLayout
+from hpcai.checkpoint.described import ModelInputs, StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import config
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
@@ -27,7 +27,7 @@ from hpcai.data import older
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference import memory_check, splitting
 from hpcai.inference.predictor import Predictor
-from hpcai.nn import losses, models, quantised, rounding, table
+from hpcai.nn import losses, models, quantised, rounding
 from hpcai.nn.layers import Layer, Multiply, Params, buffer
 from hpcai.nn.models import Model
 from hpcai.ops.packed import STRIP, pack_pruned
@@ -65,6 +65,16 @@ class Restored(NamedTuple):
     path: str
     mesh: Mesh
     stages: Stages
+
+    @property
+    def described(self) -> StoredModel:
+        """`identity` and `encoding` as a typed description of the model."""
+        return StoredModel.parse(self.identity, self.encoding)
+
+    @property
+    def inputs(self) -> ModelInputs:
+        """The fields of `encoding` that all models have, typed."""
+        return ModelInputs.parse(self.encoding)
 
     @property
     def dtype(self) -> np.dtype:
@@ -116,42 +126,33 @@ def restore(
     source = path if isinstance(path, CheckpointReader) else mesh.world.on_root(lambda: _open(str(path)))
     if "inputs" not in source.meta:
         source.meta = mesh.world.on_root(lambda: older.completed(source.meta, source.path))
-    described = source.meta["identity"]
-    if described["model"] in table.LANGUAGE and not source.meta["inputs"]["own_model"] and mesh.tp.size > 1:
-        splitting.require_tp(described, source.meta["inputs"]["classes"], mesh.tp.size)
-    if described["model"] in table.LANGUAGE and "quantized" not in described and not source.meta["inputs"]["own_model"]:
-        memory_check.require(source, mesh.world.on_root(lambda: adapters.merged_identity(source)), mesh, quantize)
+    described = source.described
+    if described.is_language and mesh.tp.size > 1:
+        splitting.require_tp(described.transformer, mesh.tp.size)
+    if described.is_language and not described.quantized:
+        memory_check.require(source, mesh.world.on_root(lambda: adapters.merged_model(source)), mesh, quantize)
     if isinstance(source, PretrainedReader):
-        _build_model(source, described | {"context": mesh.tp.size}, source.meta["inputs"], mesh)  # refuse before a download
+        _build_model(source.path, described.with_context(mesh.tp.size), mesh)  # refuse before a download
         source = mesh.world.on_root(source.fetch, slow=True)
         if quantize is not None and launch().rank == 0 and (ignored := config.not_applied(source.folder)):
             message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
             log.warn(message)
-    identity, encoding = source.meta["identity"], source.meta["inputs"] | (source.meta.get("encoding") or {})
-    is_uneven_gpt = identity["model"] == "gpt" and identity["context"] % mesh.tp.size
-    if (identity["model"] == "llama" or is_uneven_gpt) and (quantize is not None or isinstance(source, PretrainedReader)):
-        context = max(1, identity["context"] // mesh.tp.size) * mesh.tp.size  # ranks split the rows of a window evenly
-        settings = json.loads(identity.get("architecture") or "{}") | {"positions": table.longest_sequence(identity)}
-        identity = identity | {"architecture": json.dumps(settings)}
-        identity, encoding = identity | {"context": context}, encoding | {"context": context, "shape": [context]}
-    if mesh.tp.size > 1 and (name := identity["model"]) not in table.LANGUAGE:
-        raise UsageError(
-            f"--mesh: tensor parallelism is for gpt and llama, and {source.path} has the model {name}; take dp=N or pp=N"
-        )
-    if mesh.tp.size > 1 and identity["context"] % mesh.tp.size:
-        raise UsageError(
-            f"--mesh: expected a tp that divides the model's context of {identity['context']}, got tp={mesh.tp.size}; "
-            "take dp=N or pp=N"
-        )
-    whole = model(encoding) if callable(model) else model or _build_model(source, identity, encoding, mesh)
-    if "quantized" in identity:
+        described = source.described  # the files may show that the head is not tied
+    encoding = source.meta["inputs"] | (source.meta.get("encoding") or {})
+    if described.is_language and (quantize is not None or isinstance(source, PretrainedReader)):
+        described = _with_even_context(described, mesh.tp.size)
+        encoding |= {"context": described.inputs.context, "shape": list(described.inputs.shape)}
+    _require_tensor_parallel(source.path, described, mesh.tp.size)
+    whole = model(encoding) if callable(model) else model or _build_model(source.path, described, mesh)
+    if described.quantized:
         return _restore_quantised(source, whole, encoding, mesh)
-    dtype = np.dtype(np.float64 if identity["dtype"] == "f64" else np.float32)
-    stored = np.dtype(DTYPES[identity["dtype"]])
+    identity = dict(described.identity)
+    dtype = np.dtype(np.float64 if described.dtype == "f64" else np.float32)
+    stored = np.dtype(DTYPES[described.dtype])
     if stored.itemsize == 2:
         whole = rounding.rounding(whole, stored)
-    x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else dtype)
-    stages, _ = divide(whole, mesh, x, dtype, timed=identity["model"] not in table.LANGUAGE or encoding["own_model"])
+    x = np.zeros((1, *described.inputs.shape), np.int64 if described.inputs.context else dtype)
+    stages, _ = divide(whole, mesh, x, dtype, timed=not described.is_language)
     if quantize is not None and isinstance(source, PretrainedReader):
         lazy = _lazy_parameters(source, stages.model, whole)
         return Restored(stages.model, lazy, encoding, identity, "", source.path, mesh, stages)
@@ -170,29 +171,49 @@ def _open(path: str) -> CheckpointReader:
     return source
 
 
+def _with_even_context(described: StoredModel, tp: int) -> StoredModel:
+    """Return a language model with a context that `tp` divides, since ranks split the rows of a window evenly."""
+    context = described.transformer.context
+    if described.transformer.family == "gpt" and context % tp == 0:
+        return described
+    return described.with_context(max(1, context // tp) * tp)
+
+
+def _require_tensor_parallel(path: str, described: StoredModel, tp: int) -> None:
+    """Raise UsageError unless `tp` tensor-parallel ranks can share the model's windows."""
+    if tp == 1:
+        return
+    if not described.is_language:
+        raise UsageError(
+            f"--mesh: tensor parallelism is for gpt and llama, and {path} has the model {described.label}; take dp=N or pp=N"
+        )
+    context = described.transformer.context
+    if context % tp:
+        raise UsageError(f"--mesh: expected a tp that divides the model's context of {context}, got tp={tp}; take dp=N or pp=N")
+
+
 def _restore_quantised(source: CheckpointReader, whole: Model, encoding: dict[str, Any], mesh: Mesh) -> Restored:
     """Return this rank's part of a quantised model. Every rank reads all levels. Raises: UsageError, CheckpointError."""
-    identity = source.meta["identity"]
+    described = source.described
     x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
     stages, _ = divide(whole, mesh, x, np.dtype(np.float32))
-    group = identity.get("group", 0)
-    params = mesh.world.on_all(lambda: quantised.per_layer(stages.model, whole, weights.arrays_of(source), group))
-    return Restored(stages.model, params, encoding, identity, source.digest, source.path, mesh, stages)
+    params = mesh.world.on_all(lambda: quantised.per_layer(stages.model, whole, weights.arrays_of(source), described.group))
+    return Restored(stages.model, params, encoding, dict(described.identity), source.digest, source.path, mesh, stages)
 
 
-def _build_model(source: CheckpointReader, identity: dict[str, Any], encoding: dict[str, Any], mesh: Mesh) -> Model:
+def _build_model(path: str, described: StoredModel, mesh: Mesh) -> Model:
     """Build the whole model, or this rank's tensor-parallel part of it, from the options in the checkpoint."""
-    if encoding["own_model"]:
-        raise CheckpointError(f"{source.path} has {identity['model']}, a model that is not hpcai's own; give that model too")
-    model = table.rebuild(identity, encoding, tensor.split(mesh.tp))
-    weights = encoding["class_weights"]
-    return model if weights is None else model._replace(loss=losses.softmax_cross_entropy(weights))
+    if not described.is_builtin:
+        raise CheckpointError(f"{path} has {described.name}, a model that is not hpcai's own; give that model too")
+    model = described.build(tensor.split(mesh.tp))
+    class_weights = described.inputs.class_weights
+    return model if class_weights is None else model._replace(loss=losses.softmax_cross_entropy(class_weights))
 
 
 def _read_parameters(source: CheckpointReader, model: Model, whole: Model, dtype: np.dtype) -> Array:
     """Return the parameters of `model`, a part of `whole`, from the checkpoint. Raises: CheckpointError."""
     local = FlatLayout(model.layout.size, tuple(boxes.part(*piece) for piece in models.pieces(model, whole)))
-    shapes = {name: tuple(shape) for name, shape in adapters.merged_identity(source)["parameters"]}
+    shapes = adapters.merged_model(source).shapes
     if mismatch := next((part.name for part in local.parts if shapes.get(part.name) != part.shape), None):
         raise CheckpointError(f"{source.path} has no parameter {mismatch} as model {whole.name} has it")
     flat = np.zeros(local.size, dtype)

@@ -126,7 +126,7 @@ def _require_form(kind: str, form: sources.Form, restored: Restored) -> None:
 
 def _split_into_parts(count: int, take: Take, restored: Restored) -> Callable[[], Iterator[ReadChunk]]:
     """Return the parts of `count` samples in memory."""
-    size = max(1, PART_SIZE // (restored.encoding["context"] or 1))
+    size = max(1, PART_SIZE // (restored.inputs.context or 1))
 
     def read(begin: int) -> Chunk:
         return Chunk(min(size, count - begin), lambda index: take(begin + index))
@@ -223,7 +223,7 @@ def _encode_targets(name: str, y: Array, encoding: dict[str, Any]) -> Array:
 
 
 def _open_matrix(name: str, matrix: CsrMatrix, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
-    matrix.require_features(name, restored.encoding["features"])
+    matrix.require_features(name, restored.inputs.features)
     target = _encode_targets(name, matrix.labels, restored.encoding) if selection.labelled else None
     selected = np.arange(len(matrix.labels)) if selection.subset == "all" else _selected_rows(len(matrix.labels), selection)
     rows = SparseRows(matrix, selected)
@@ -231,14 +231,14 @@ def _open_matrix(name: str, matrix: CsrMatrix, restored: Restored, selection: Ro
 
 
 def _open_text(path: Path, restored: Restored, selection: RowSelection) -> PartedData:
-    tokenizer, context = load_tokenizer(restored.path, restored.encoding["classes"]), restored.encoding["context"]
+    tokenizer, context = load_tokenizer(restored.path, restored.inputs.classes), restored.inputs.context
     content = text.content(path)
     cut = text.first_test_byte(content, tokenizer)
     content = {"all": content, "train": content[:cut], "test": content[cut:]}[selection.subset]
     tokens = text.encoded(path, content, tokenizer)
-    if (largest := int(tokens.max(initial=0))) >= restored.encoding["classes"]:
+    if (largest := int(tokens.max(initial=0))) >= restored.inputs.classes:
         raise DataError(
-            f"{path} has the token {largest:,}, but the model of {restored.path} has {restored.encoding['classes']:,} tokens; "
+            f"{path} has the token {largest:,}, but the model of {restored.path} has {restored.inputs.classes:,} tokens; "
             f"put the model's own {text.FILE} beside it"
         )
     count = max(0, len(tokens) - 1) // context

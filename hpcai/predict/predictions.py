@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.checkpoint.described import ModelInputs
 from hpcai.comm import job
 from hpcai.core import log
 from hpcai.core.xp import Array
@@ -115,9 +116,12 @@ def predictions(
 
 def _user_model(model: Any, encoding: dict[str, Any]) -> Model:
     """Return the user's model for data of this encoding. Raises: UsageError."""
-    empty, scaling = np.zeros((0, int(np.prod(encoding["shape"])))), {key: encoding[key] for key in ("scale", "shift", "context")}
-    data = Dataset("", empty, empty, empty, empty, tuple(encoding["shape"]), encoding["classes"], **scaling, encoding=encoding)
-    data = data._replace(target_unit=(1.0,) * encoding["targets"]) if "targets" in encoding else data
+    inputs = ModelInputs.parse(encoding)
+    empty = np.zeros((0, int(np.prod(inputs.shape))))
+    form: dict[str, Any] = {"scale": inputs.scale, "shift": inputs.shift, "context": inputs.context, "encoding": encoding}
+    data = Dataset("", empty, empty, empty, empty, inputs.shape, inputs.classes, **form)
+    if inputs.targets > 1:
+        data = data._replace(target_unit=(1.0,) * inputs.targets)
     built = called_with("model", model, data, "data set")
     if is_module(built):
         from hpcai.torch import modules  # the user has imported PyTorch already

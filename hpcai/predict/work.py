@@ -29,8 +29,9 @@ class PredictionJob:
         self.restored, self.data, self.top = restored, data, top
         self.comm = restored.mesh.world
         self.replica = replica_mesh(restored.mesh).world
-        encoding = restored.encoding
-        self.classes, self.context, self.label = encoding["classes"], encoding["context"], encoding.get("label") or {}
+        self.classes = restored.inputs.classes
+        self.context = restored.inputs.context
+        self.label = restored.encoding.get("label") or {}
 
     @property
     def _no_scores(self) -> Array:

@@ -9,6 +9,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from hpcai.checkpoint.described import RunRecord
 from hpcai.core.text import printable
 from hpcai.registry import history
 from hpcai.registry.state import Version
@@ -21,8 +22,8 @@ _MARKDOWN = re.compile(r"[\\`*|~]|(?<![^\W_])_|_(?![^\W_])|\](?=\()")
 
 def card(name: str, step: int, meta: dict[str, Any], metrics: dict[str, Any]) -> bytes:
     """Return the bytes of card.json for a checkpoint's step and metadata, and evaluation metrics."""
-    ranks = meta.get("ranks", 1)
-    identity, provenance = dict(meta["identity"]), meta.get("provenance") or {}
+    record = RunRecord.parse(meta)
+    identity = dict(meta["identity"])
     shapes = [parameter[1] for parameter in (*identity.pop("parameters"), *(meta.get("levels") or []))]
     return json.dumps(
         {
@@ -31,15 +32,15 @@ def card(name: str, step: int, meta: dict[str, Any], metrics: dict[str, Any]) ->
             "model": {"parameters": sum(math.prod(shape) for shape in shapes), "identity": identity},
             "step": step,
             "figures": metrics,
-            "data": meta.get("data"),
-            "ranks": ranks,
-            "mesh": meta.get("mesh", {"dp": ranks, "tp": 1, "pp": 1}),
-            "options": provenance.get("options"),
-            "versions": provenance.get("versions"),
-            "code": provenance.get("code"),
-            "machine": provenance.get("machine"),
-            "by": provenance.get("by"),
-            "parents": meta.get("parents") or [],
+            "data": record.data,
+            "ranks": record.ranks,
+            "mesh": record.mesh._asdict(),
+            "options": record.options,
+            "versions": record.provenance.get("versions"),
+            "code": record.provenance.get("code"),
+            "machine": record.provenance.get("machine"),
+            "by": record.provenance.get("by"),
+            "parents": list(record.parents),
         },
         indent=1,
     ).encode()

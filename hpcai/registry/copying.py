@@ -43,7 +43,7 @@ def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key:
     source = finding.newest(checkpoint)
     if isinstance(source, PretrainedReader):
         raise CheckpointError(f"expected a checkpoint, got {source.path} of transformers; convert it with hpcai.export --from hf")
-    if "base" in source.meta["identity"]:
+    if source.described.adapters:
         raise CheckpointError(
             f"{source.path} has only LoRA adapters, but a version must hold its whole model; merge them with hpcai.export --to "
             "checkpoint, and give its output"
@@ -102,8 +102,8 @@ def _copy_file(store: Readable, folder: str, file: str, target: Path, known: Map
 def _latest_metrics(source: CheckpointReader) -> dict[str, float]:
     """Return the latest metrics: from the run's summary if it describes this checkpoint's step, else from the last epoch."""
     metrics: dict[str, Any] = {}
-    if source.kind == "training" and source.meta["progress"]["history"]:
-        metrics = source.meta["progress"]["history"][-1]
+    if source.kind == "training" and source.record.history:
+        metrics = source.record.history[-1]
     if (path := finding.find_file(source.path, "summary.json")) is not None:
         with contextlib.suppress(OSError, ValueError):
             summary = json.loads(path.read_bytes())

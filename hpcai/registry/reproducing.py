@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import finding, naming, weights
+from hpcai.checkpoint.described import RunRecord
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
@@ -74,7 +75,7 @@ def reproduce(registry: Registry, wanted: str, comm: Communicator, run_dir: str 
 
     def compare() -> Reproduced:
         again = finding.newest(str(Path(values["run_dir"]) / "checkpoints" / naming.name_of(version.step)))
-        differences = _differences(card, again.meta, _parse_overrides(others))
+        differences = _differences(card, again.record, _parse_overrides(others))
         return Reproduced(version, _digest(source), _digest(again), differences)
 
     return comm.on_root(compare)
@@ -118,22 +119,22 @@ def _digest(source: CheckpointReader) -> str:
     return hasher.hexdigest()
 
 
-def _differences(card: Mapping[str, Any], meta: Mapping[str, Any], overrides: Mapping[str, str]) -> list[str]:
+def _differences(card: Mapping[str, Any], record: RunRecord, overrides: Mapping[str, str]) -> list[str]:
     """Describe how two runs differ, apart from their parameters."""
     differences = [
         f"--{name.replace('_', '-')} {value} (was {json.dumps(card['options'].get(name))})" for name, value in overrides.items()
     ]
-    if card["data"] and meta["data"] and (change := changed(card["data"], meta["data"])):
+    if card["data"] and record.data and (change := changed(card["data"], record.data)):
         differences.append(f"the data: {change}")
     for parent in card["parents"]:
-        now = next((other["digest"] for other in meta["parents"] if other["relation"] == parent["relation"]), parent["digest"])
+        now = next((other["digest"] for other in record.parents if other["relation"] == parent["relation"]), parent["digest"])
         if now != parent["digest"]:
             differences.append(f"the checkpoint {parent['path']}, from which it began")
     current = provenance.surroundings()
     before = {**(card["versions"] or {}), "vector instructions": (card["machine"] or {}).get("lanes")}
     now = {**current["versions"], "vector instructions": current["machine"]["lanes"]}
     differences += [f"{name} {now.get(name, 'none')} (was {before[name]})" for name in before if before[name] != now.get(name)]
-    gpu_before, gpu_now = ((run["machine"] or {}).get("gpu", "none") for run in (card, meta["provenance"]))
+    gpu_before, gpu_now = ((run["machine"] or {}).get("gpu", "none") for run in (card, record.provenance))
     if gpu_before != gpu_now:
         differences.append(f"the GPU: {gpu_now} (was {gpu_before})")
     if card["code"] and current["code"] != card["code"]:

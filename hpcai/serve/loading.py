@@ -51,16 +51,16 @@ def load(
     restored = with_sparse_kernels(restore(source or path, mesh, quantize=speed.get("quantize", "")))
     name, *aliases = [name] if name else _names_of(path)
     version = version or _version_of(path)
-    if restored.encoding["features"]:
+    if restored.inputs.features:
         raise UsageError(f"{path} has a model of sparse rows, which is not served; use python -m hpcai.predict")
-    if restored.encoding["context"]:
+    if restored.inputs.context:
         engine = Engine(restored, **speed)
         _warm_up(engine, GenerationRequest((0,), min(2, engine.context), temperature=1.0, top_p=0.5))
         tokenizer = (
             tokens.load_bundled_tokenizer(source, engine.vocabulary) if source else tokens.load_tokenizer(path, engine.vocabulary)
         )
         template = mesh.world.on_root(lambda: tokens.load_bundled_template(source) if source else chat.find(path))
-        end_tokens = (template and template.end_tokens(tokenizer)) or restored.encoding.get("eos_token_ids") or ()
+        end_tokens = (template and template.end_tokens(tokenizer)) or restored.inputs.eos_token_ids
         engine.grammars = JsonGrammars(tokenizer.source, engine.vocabulary, end_tokens)
         if template is not None:  # only chats ask for JSON
             engine.grammars.warm_up()
@@ -68,10 +68,10 @@ def load(
         return ServedModel(engine, about, (engine.context, engine.vocabulary))
     if option := next((option for option, value in speed.items() if value), ""):
         raise UsageError(
-            f"--{option}: expected a language model, got the model {restored.identity['model']} in {path}; leave it out"
+            f"--{option}: expected a language model, got the model {restored.described.name} in {path}; leave it out"
         )
     rows = RowEngine(partial(_compute_outputs, restored))
-    _warm_up(rows, np.zeros((1, *restored.encoding["shape"])))
+    _warm_up(rows, np.zeros((1, *restored.inputs.shape)))
     read, inputs = columns.input_reader(restored.encoding)
     classes, unseen = scores.class_names(restored) or (), partial(columns.unseen_categories, restored.encoding)
     return ServedModel(rows, RowModel(name, version, read, inputs, _output_metadata(restored), classes, unseen), inputs)
@@ -119,7 +119,7 @@ def _engine_request(prompt: Sequence[int], max_tokens: int, body: CompletionRequ
 
 
 def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
-    classes, targets = restored.encoding["classes"], restored.encoding.get("targets", 1)
+    classes, targets = restored.inputs.classes, restored.inputs.targets
     if not classes:
         return [tensor_metadata("quantity", "FP64", -1, *[targets] * (targets > 1))]
     return [tensor_metadata("label", "BYTES", -1), tensor_metadata("probabilities", "FP32", -1, classes)]

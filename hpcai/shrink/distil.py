@@ -13,7 +13,7 @@ from hpcai.core.text import counted
 from hpcai.data import older, text
 from hpcai.data.sources import TABLE_OPTIONS
 from hpcai.errors import Leave, UsageError
-from hpcai.nn import pruning, table
+from hpcai.nn import pruning
 from hpcai.run.signals import REQUEUE
 from hpcai.shrink.shrunken import ShrinkContext, Shrunken
 from hpcai.train.api import fit
@@ -32,22 +32,21 @@ def distilled(model: Shrunken, teacher: str, setting: ShrinkContext) -> Shrunken
     """
     if not setting.data:
         raise UsageError("--teacher trains the model; give --data, as in training")
-    if model.inputs["own_model"]:
+    described = model.described
+    if not described.is_builtin:
         raise UsageError(f"{model.path} has a model of your own; train it with hpcai.train --weights and --teacher")
     origin = model.parents[0]["path"] if model.parents else model.path
     original = setting.comm.on_all(lambda: finding.newest(origin))
     legacy = {"label_column": model.identity.get("label"), "ignore_columns": model.identity.get("ignore")}  # of an older version
-    recorded, tokenizer = (
-        (original.meta.get("provenance") or {}).get("options", legacy),
-        finding.find_file(original.path, text.FILE),
-    )
+    recorded = original.record.options or legacy
+    tokenizer = finding.find_file(original.path, text.FILE)
     options = {name: recorded[name] for name in DATA_OPTIONS if recorded.get(name)}
-    options |= {name: model.identity.get(name) for name in (*RUN_OPTIONS, *table.MODELS[model.identity["model"]].options)}
+    options |= {name: model.identity.get(name) for name in (*RUN_OPTIONS, *described.spec.settings)}
     options |= {"tokenizer": str(tokenizer)} if tokenizer else {}
     silence = contextlib.redirect_stdout(io.StringIO()) if setting.comm.rank == 0 else contextlib.nullcontext()
     with silence, _without_requeue():
         trained = fit(
-            model.identity["model"],
+            described.name,
             setting.data,
             setting.comm,
             **options,

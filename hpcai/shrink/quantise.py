@@ -33,7 +33,8 @@ def quantized(model: Shrunken, form: str, setting: ShrinkContext) -> Shrunken:
 
     A model that was trained with --quantize keeps the scales of its training, unless the options override them.
     """
-    network, trained = restored(model, setting), model.identity.get("quantize") or ""
+    network = restored(model, setting)
+    trained = model.described.trained_quantized
     _, group = quantised.form_and_group(trained if trained.startswith(form) else form)
     group = (setting.options["group"] or group) if form == "int4" else 0
     as_trained = quantised.form_and_group(trained) == (form, group)

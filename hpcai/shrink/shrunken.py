@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.checkpoint.described import StoredModel
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.errors import DataError, NonFiniteError, UsageError
@@ -35,6 +36,11 @@ class Shrunken(NamedTuple):
     notes: tuple[str, ...] = ()
     parents: tuple[dict[str, str], ...] = ()
     ranges: Mapping[str, tuple[float, float]] = {}
+
+    @property
+    def described(self) -> StoredModel:
+        """`identity` and `inputs` as a typed description of the model."""
+        return StoredModel.parse(self.identity, self.inputs)
 
 
 class ShrinkContext(NamedTuple):
@@ -65,7 +71,7 @@ def restored(model: Shrunken, setting: ShrinkContext) -> Restored:
 
 def sample_counts(model: Restored) -> tuple[int, int]:
     """Return the number of samples on which units are measured, and their batch size."""
-    context = model.encoding["context"]
+    context = model.inputs.context
     return (max(1, TOKENS // context), max(1, 2048 // context)) if context else (SAMPLES, 64)
 
 

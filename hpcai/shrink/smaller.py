@@ -137,8 +137,7 @@ def _checked(methods: Any, options: dict[str, Any], output: Path) -> tuple[list[
 def _load(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, Any]]:
     """Return the model of a checkpoint, and the checkpoint's record as a parent."""
     stored = comm.on_all(lambda: weights.read(checkpoint, older.completed))
-    meta = {"identity": stored.identity, "parents": stored.parents}
-    comm.on_all(lambda: weights.require_unquantised(stored.path, meta, "made smaller"))
+    comm.on_all(lambda: stored.require_unquantised("made smaller"))
     comm.on_all(lambda: require_finite(stored.arrays, stored.path))
     model = Shrunken(stored.arrays, stored.identity, stored.inputs, stored.encoding, stored.path, ranges=stored.ranges)
     return model, comm.on_root(lambda: privacy.parent("shrink", finding.newest(stored.path)))

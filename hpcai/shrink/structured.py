@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.checkpoint.described import StoredModel
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
@@ -66,9 +67,9 @@ def _require_multiples(groups: list[UnitGroup], multiple: int) -> None:
 
 def _without_blocks(model: Shrunken, fraction: float, groups: list[UnitGroup], scores: list[Array]) -> Shrunken:
     """Return the model without the blocks whose units are the least important together."""
+    if not model.described.is_language:
+        raise UsageError(f"--remove blocks is for gpts, which have blocks; {model.path} has model {model.described.name}")
     names = blocks(model.arrays)
-    if not names:
-        raise UsageError(f"--remove blocks is for gpts, which have blocks; {model.path} has model {model.identity['model']}")
     total = dict.fromkeys(names, 0.0)
     for group, score in zip(groups, scores, strict=True):
         total[group.name.partition("/")[0]] += float(score.sum())
@@ -93,7 +94,7 @@ def _resized(model: Shrunken, sizes: dict[tuple[str, int | None], int]) -> dict[
         else:
             identity[name][i] = size
     if ("heads", None) in sizes:
-        identity["head_width"] = model.arrays["block1/attention/qkv.weight"].shape[2]
+        identity["head_width"] = model.described.transformer.head_width
     return identity
 
 
@@ -102,7 +103,7 @@ def _rebuild(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
 
     Raises: UsageError if the arrays do not fit the options, or if nothing was removed.
     """
-    parameters = models.parameters(table.rebuild(identity, model.inputs))
+    parameters = models.parameters(StoredModel.parse(identity, model.inputs).build())
     shapes = {name: parameter.whole or parameter.shape for name, parameter in parameters.items()}
     if wrong := next((name for name, shape in shapes.items() if arrays[name].size != np.prod(shape)), None):
         raise UsageError(f"all blocks of a gpt have equally many units, but {wrong} would differ; name layers as in */hidden")

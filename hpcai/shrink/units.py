@@ -6,11 +6,11 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
-from hpcai.nn.table import MODELS
+from hpcai.nn.table import MODELS, ModelSpec
 from hpcai.shrink.shrunken import Shrunken
 
 
@@ -49,21 +49,24 @@ class UnitGroup(NamedTuple):
 
 def units(model: Shrunken) -> list[UnitGroup]:
     """Return all groups of units, from the model's first layer to its last. Raises: UsageError for a model that has none."""
-    name, supported = model.identity["model"], [name for name, row in MODELS.items() if row.sizes]
-    if model.inputs["own_model"] or name not in supported:
-        raise UsageError(f"{model.path} has model {name}, which has no units to remove; expected {', '.join(supported)}")
+    described = model.described
+    supported = [name for name, row in MODELS.items() if row.sizes]
+    if not described.is_builtin or described.name not in supported:
+        raise UsageError(
+            f"{model.path} has model {described.label}, which has no units to remove; expected {', '.join(supported)}"
+        )
     shapes = {key: array.shape for key, array in model.arrays.items()}
-    groups = _of_blocks(shapes) if blocks(shapes) else _of_layers(shapes, _size_options(model.identity))
+    groups = _of_blocks(shapes) if described.is_language else _of_layers(shapes, _size_options(described.spec))
     if not groups:
         raise UsageError(f"{model.path} has no hidden layer, so it has no units to remove")
     return groups
 
 
-def _size_options(identity: Mapping[str, Any]) -> Iterator[tuple[str, int | None]]:
+def _size_options(spec: ModelSpec) -> Iterator[tuple[str, int | None]]:
     """Yield for each hidden layer the option that sets its size, with the index if the option's value is a list."""
-    for option in MODELS[identity["model"]].sizes:
-        sizes = identity.get(option)
-        yield from [(option, i) for i in range(len(sizes))] if isinstance(sizes, (list, tuple)) else [(option, None)]
+    for option in MODELS[spec.name].sizes:
+        sizes = spec.settings[option]
+        yield from [(option, i) for i in range(len(sizes))] if isinstance(sizes, tuple) else [(option, None)]
 
 
 def _of_layers(shapes: Mapping[str, tuple[int, ...]], kinds: Iterable[tuple[str, int | None]]) -> list[UnitGroup]:

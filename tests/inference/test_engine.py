@@ -238,5 +238,5 @@ def test_each_released_path_has_outputs_of_its_own_length():
 def test_other_models_are_refused():
     restored = random_gpt.restored()
     with pytest.raises(UsageError, match="random has the model mlp; text comes from a gpt"):
-        Engine(restored._replace(identity={"model": "mlp"}))
+        Engine(restored._replace(identity={"model": "mlp", "dtype": "f32"}))
     assert gpt.Shape().tokens == 256

@@ -50,7 +50,8 @@ def random_llama(mesh=None, **architecture):
     for _, lengths, box, start in models.pieces(stages.model, whole):
         piece = np.random.default_rng(lengths).normal(0, 0.02, lengths)[tuple(slice(*bounds) for bounds in box)].reshape(-1)
         flat[start : start + piece.size] += piece
-    identity = {"model": "llama", **shape._asdict(), "parameters": [piece[:2] for piece in models.pieces(whole, whole)]}
+    parameters = [piece[:2] for piece in models.pieces(whole, whole)]
+    identity = {"model": "llama", "dtype": "f32", **shape._asdict(), "parameters": parameters}
     params = models.per_layer(stages.model, flat)
     return Restored(stages.model, params, {"classes": shape.tokens}, identity, "", "random", mesh, stages)
 

@@ -8,6 +8,7 @@ import pytest
 from safetensors.numpy import save_file
 
 import hpcai
+from hpcai.checkpoint.described import StoredModel
 from hpcai.checkpoint.pretrained import reader
 from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.errors import UsageError
@@ -22,8 +23,12 @@ GPT2 = {"model": "gpt", "layers": 12, "width": 768, "heads": 12, "context": 1024
 SMOLLM2 = {"model": "llama", "layers": 30, "width": 576, "heads": 9, "kv_heads": 3, "context": 1024}
 
 
+def described(identity, vocabulary=256):
+    return StoredModel.parse(identity | {"dtype": "f32"}, {"classes": vocabulary})
+
+
 def sizes(identity, ranks, vocabulary=256):
-    return meshes.sizes(splitting.default_mesh({"identity": identity, "inputs": {"classes": vocabulary}}, ranks), ranks)
+    return meshes.sizes(splitting.default_mesh(described(identity, vocabulary), ranks), ranks)
 
 
 @pytest.mark.parametrize(
@@ -44,16 +49,14 @@ def test_every_default_mesh_can_be_built(model):
     for heads, hidden, vocabulary, ranks in itertools.product((1, 4, 6), (None, 3, 10), (2, 256), range(1, 9)):
         identity = {"model": model, "layers": 1, "width": 24, "heads": heads, "hidden_width": hidden, "context": 840}
         _, tp, pp = sizes(identity, ranks, vocabulary)
-        options = dict.fromkeys(table.MODELS[model].options) | identity | {"seed": 0}
-        inputs = {"shape": [840], "features": 0, "classes": vocabulary}
-        assert pp <= len(stages.groups(table.rebuild(options, inputs, WHOLE._replace(parts=tp))))
+        assert pp <= len(stages.groups(described(identity, vocabulary).build(WHOLE._replace(parts=tp))))
 
 
 def test_a_tp_that_does_not_fit_is_refused_with_those_that_do():
     with pytest.raises(UsageError, match="--mesh: expected tp=1 or 2 or 3 or 4 or 6 or 12, .* got tp=5"):
-        splitting.require_tp(GPT2, 256, 5)
+        splitting.require_tp(described(GPT2).transformer, 5)
     with pytest.raises(UsageError, match="--mesh: expected at most tp=3, .* got tp=4"):
-        splitting.require_tp(SMOLLM2, 256, 4)
+        splitting.require_tp(described(SMOLLM2).transformer, 4)
 
 
 @pytest.mark.slow

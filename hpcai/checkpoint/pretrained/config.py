@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from hpcai.checkpoint.boxes import Box
 from hpcai.checkpoint.schema import describe_json
 from hpcai.errors import CheckpointError
+from hpcai.nn.transformer import Transformer
 
 LARGEST_BYTES = 1 << 26
 """The limit for a JSON file, and for the header of a safetensors file."""
@@ -52,13 +53,16 @@ class TensorRows(NamedTuple):
 class Translation(NamedTuple):
     """A model of transformers in hpcai's terms.
 
-    options: the options of hpcai.train that build the model. tokens: the size of the vocabulary. pieces: fill all parameters.
-    prefix: begins the tensors' names, except in some older files. unused: tensors that do not affect the scores. eos: the
-    end-of-text tokens if no file names any.
+    transformer: the model.
+    options: the options of hpcai.train that build it. Runs store them and compare them when they resume, so their spelling stays.
+    pieces: fill all parameters.
+    prefix: begins the tensors' names, except in some older files.
+    unused: tensors that do not affect the scores.
+    eos: the end-of-text tokens if no file names any.
     """
 
+    transformer: Transformer
     options: dict[str, Any]
-    tokens: int
     pieces: list[TensorRows]
     prefix: str
     unused: re.Pattern[str]
@@ -150,4 +154,4 @@ def eos_tokens(folder: Path, config: dict[str, Any], model: Translation) -> list
     ends = eos if isinstance(eos, list) else [] if eos is None else [eos]
     if wrong := [token for token in ends if type(token) is not int]:
         raise CheckpointError(f"{folder} has eos_token_id {wrong[0]!r}; expected the number of a token, or a list of them")
-    return [token for token in ends if 0 <= token < model.tokens]  # the model cannot generate other tokens
+    return [token for token in ends if 0 <= token < model.transformer.tokens]  # the model cannot generate other tokens

@@ -1,4 +1,4 @@
-"""Translates the config.json of a GPT-2 into the options of nn/gpt.py, and its tensors into parameters.
+"""Converts between the config.json of a GPT-2 and a Transformer, and maps its tensors to parameters.
 
 All matrices of transformers' GPT-2 are (inputs, outputs); hpcai stores two of them transposed.
 """
@@ -6,11 +6,13 @@ All matrices of transformers' GPT-2 are (inputs, outputs); hpcai stores two of t
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from math import prod
 from typing import Any
 
 from hpcai.checkpoint.pretrained.config import MOST_LAYERS, ModelConfig, TensorRows, Translation, entire
-from hpcai.errors import CheckpointError
+from hpcai.errors import CheckpointError, UsageError
+from hpcai.nn.transformer import Transformer
 
 OUTSIDE_BLOCKS = {
     "embedding.token": "wte.weight",
@@ -104,7 +106,7 @@ def translate(source: ModelConfig) -> Translation:
         wrong.append(f"activation_function {activation!r}")
     if wrong:
         raise CheckpointError(f"{source.path} has a model with {', '.join(wrong)}, which hpcai's gpt does not support")
-    options = {
+    options: dict[str, Any] = {
         "model": "gpt",
         "layers": sizes["n_layer"],
         "width": sizes["n_embd"],
@@ -122,25 +124,60 @@ def translate(source: ModelConfig) -> Translation:
             f"{source.path} has n_embd {options['width']}, n_head {options['heads']} and n_layer {options['layers']}; expected "
             f"n_embd divisible by n_head, and at most {MOST_LAYERS} layers"
         )
-    return Translation(
-        options, sizes["vocab_size"], _pieces(options, sizes["vocab_size"]), "transformer.", WITHOUT_EFFECT, DEFAULT_EOS
-    )
+    model = Transformer.from_settings("gpt", options, sizes["vocab_size"])
+    return Translation(model, options, _pieces(model), "transformer.", WITHOUT_EFFECT, DEFAULT_EOS)
 
 
-def _pieces(options: dict[str, Any], tokens: int) -> list[TensorRows]:
-    width, heads, pieces = options["width"], options["heads"], []
-    hidden = options["hidden_width"] or 4 * width
+def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, Any]:
+    """Return the config of a GPT2LMHeadModel. path: the model's, for messages. Raises: UsageError if GPT-2 cannot hold it."""
+    require_representable(model, path)
+    return FIXED_SETTINGS | {
+        "architectures": ["GPT2LMHeadModel"],
+        "activation_function": next(name for name, ours in GELUS.items() if ours == model.gelu),
+        "vocab_size": model.tokens,
+        "n_positions": model.max_positions,
+        "n_embd": model.width,
+        "n_layer": model.layers,
+        "n_head": model.heads,
+        "n_inner": None if model.hidden_width == 4 * model.width else model.hidden_width,
+        "tie_word_embeddings": model.tied,
+        "bos_token_id": None,
+        "eos_token_id": list(eos) if len(eos) > 1 else next(iter(eos), None),
+        "dtype": "float32",
+        "resid_pdrop": model.dropout,
+        "embd_pdrop": model.dropout,
+        "attn_pdrop": 0.0,
+    }
+
+
+def require_representable(model: Transformer, path: str) -> None:
+    """Raise UsageError for a transformer that GPT-2 cannot represent."""
+    if model.family == "llama":
+        raise UsageError(f"{path} has model llama, which is no GPT-2; take --to hf")
+    if model.norm != "layer":
+        raise UsageError(f"{path} has --norm {model.norm}, which GPT-2 does not know; take --to safetensors")
+    if model.heads * model.head_width != model.width:
+        raise UsageError(
+            f"{path} has {model.heads} heads of width {model.head_width}, but those of GPT-2 are together as "
+            f"wide as its activations, here {model.width}; take --to safetensors"
+        )
+
+
+def _pieces(model: Transformer) -> list[TensorRows]:
+    width = model.width
+    hidden = model.hidden_width
     shapes = {
-        "token": (tokens, width),
-        "position": (options["context"], width),
-        "qkv.weight": (3, heads, width // heads, width),
-        "qkv.bias": (3, heads, width // heads),
+        "token": (model.tokens, width),
+        "position": (model.max_positions, width),
+        "qkv.weight": (3, model.heads, model.head_width, width),
+        "qkv.bias": (3, model.heads, model.head_width),
         "out.weight": (width, width),
         "up.weight": (hidden, width),
         "up.bias": (hidden,),
         "down.weight": (hidden, width),
     }
-    for ours, theirs in names(options["layers"], options["tied"]).items():
+    pieces = []
+    for ours, theirs in names(model.layers, model.tied).items():
         shape = next((shape for end, shape in shapes.items() if ours.endswith(end)), (width,))
         pieces.append(TensorRows(ours, entire(shape), theirs, hf_shape(ours, shape), transposed=ours.endswith(TRANSPOSED)))
     return pieces

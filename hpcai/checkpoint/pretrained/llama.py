@@ -1,13 +1,16 @@
-"""Translates the config.json of a Llama-type model into the options of nn/llama.py, and its tensors into parameters."""
+"""Converts between the config.json of a Llama-type model and a Transformer, and maps its tensors to parameters."""
 
 from __future__ import annotations
 
 import json
 import re
+from collections.abc import Sequence
 from math import sqrt
 from typing import Any, NamedTuple
 
 from hpcai.checkpoint.pretrained.config import MOST_LAYERS, ModelConfig, TensorRows, Translation, entire
+from hpcai.errors import UsageError
+from hpcai.nn.transformer import Transformer
 
 CONTEXT = 1024
 """The length of the windows of a text in training and evaluation, unless the model has fewer positions."""
@@ -21,7 +24,7 @@ UNUSED = re.compile(r".*rotary_emb\.inv_freq")
 class ModelFamily(NamedTuple):
     """One `model_type` of transformers.
 
-    name: of its class. defaults: for fields that a config.json leaves out. fixed: settings of nn.llama.Architecture that all its
+    name: of its class. defaults: for fields that a config.json leaves out. fixed: settings of an Architecture that all its
     models have. bias_flags: the fields that turn biases on. fused: q, k and v are one tensor, and so are gate and up.
     """
 
@@ -93,13 +96,49 @@ def translate(config: ModelConfig) -> Translation:
         raise config.refused("num_key_value_heads", f"a divisor of num_attention_heads {heads}")
     settings, tokens = _architecture(config, family, options), config.whole("vocab_size")
     options |= {"context": min(CONTEXT, settings["positions"]), "architecture": json.dumps(settings, sort_keys=True)}
-    return Translation(
-        options, tokens, pieces(options, tokens, family.fused), "model.", UNUSED, config.fields.get("eos_token_id")
-    )
+    model = Transformer.from_settings("llama", options, tokens)
+    return Translation(model, options, pieces(model, family.fused), "model.", UNUSED, config.fields.get("eos_token_id"))
+
+
+def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, Any]:
+    """Return the config of a LlamaForCausalLM. path: the model's, for messages. Raises: UsageError if a Llama cannot hold it."""
+    style = model.architecture
+    flags = {key: names[0] in style.biases for key, names in BIASES.items()}
+    supported = {"positions", "epsilon", "rope", "gelu"}
+    if {name for key, names in BIASES.items() if flags[key] for name in names} == set(style.biases):
+        supported.add("biases")
+    lacking = [name for name in style.changed() if name not in supported]
+    if style.rope.get("partial_rotary_factor", 1) != 1:
+        lacking.append("partial_rotary_factor")
+    if style.rope.get("rope_type") == "longrope":
+        lacking.append("longrope")
+    if lacking:
+        raise UsageError(f"{path} has {lacking[0]} in its --architecture, which a Llama lacks; take --to safetensors")
+    rope = {"rope_type": "default", "rope_theta": 10000.0, **style.rope}
+    return flags | {
+        "architectures": [FAMILIES["llama"].name],
+        "model_type": "llama",
+        "vocab_size": model.tokens,
+        "hidden_size": model.width,
+        "intermediate_size": model.hidden_width,
+        "num_hidden_layers": model.layers,
+        "num_attention_heads": model.heads,
+        "num_key_value_heads": model.kv_heads,
+        "head_dim": model.head_width,
+        "hidden_act": "gelu_pytorch_tanh" if style.gelu else "silu",
+        "max_position_embeddings": model.max_positions,
+        "rms_norm_eps": style.epsilon,
+        "rope_theta": rope["rope_theta"],  # the form that transformers 4 and 5 both read
+        "rope_scaling": None if rope["rope_type"] == "default" else rope,
+        "tie_word_embeddings": model.tied,
+        "bos_token_id": None,
+        "eos_token_id": list(eos) or None,
+        "dtype": "float32",
+    }
 
 
 def _architecture(config: ModelConfig, family: ModelFamily, options: dict[str, Any]) -> dict[str, Any]:
-    """Return the settings of nn.llama.Architecture, without those that are off."""
+    """Return the settings of an Architecture, without those that are off."""
     kind = config.fields["model_type"]
     settings = {
         "positions": config.whole("max_position_embeddings"),
@@ -185,17 +224,21 @@ def _rope_settings(config: ModelConfig, key: str, layer_type: str) -> dict[str, 
     return stored
 
 
-def pieces(options: dict[str, Any], tokens: int, fused: bool = False) -> list[TensorRows]:
-    """Return where each parameter of the model with these options lies in the tensors of transformers."""
-    settings, width, heads = json.loads(options.get("architecture") or "{}"), options["width"], options["heads"]
-    kv_heads, d = options["kv_heads"] or heads, options["head_width"] or width // heads
-    hidden, group, found = options["hidden_width"] or 4 * width, heads // kv_heads, list[TensorRows]()
+def pieces(model: Transformer, fused: bool = False) -> list[TensorRows]:
+    """Return where each parameter of the model lies in the tensors of transformers."""
+    style = model.architecture
+    width = model.width
+    kv_heads = model.kv_heads
+    d = model.head_width
+    hidden = model.hidden_width
+    group = model.group_size
+    found: list[TensorRows] = []
 
     def same(ours: str, theirs: str, *shape: int, transposed: bool = False) -> None:
         found.append(TensorRows(ours, entire(shape), theirs, shape[::-1] if transposed else shape, transposed=transposed))
 
     def arrays_of(product: str) -> list[tuple[str, tuple[int, ...]]]:
-        return [("weight", (width,)), ("bias", ())][: 1 + (product in settings.get("biases", ()))]
+        return [("weight", (width,)), ("bias", ())][: 1 + (product in style.biases)]
 
     def last_product(ours: str, theirs: str, inputs: int) -> None:
         same(f"{ours}.weight", f"{theirs}.weight", inputs, width, transposed=True)
@@ -217,25 +260,26 @@ def pieces(options: dict[str, Any], tokens: int, fused: bool = False) -> list[Te
                 TensorRows(f"{ours}.{array}", box, f"{theirs}.{name}_proj.{array}", ((1 + fused) * hidden, *columns), rows)
             )
 
-    same("embedding.token", "model.embed_tokens.weight", tokens, width)
-    for i in range(options["layers"]):
-        ours, theirs, post_norms = f"block{i + 1}", f"model.layers.{i}", settings.get("post_norms")
+    same("embedding.token", "model.embed_tokens.weight", model.tokens, width)
+    for i in range(model.layers):
+        ours = f"block{i + 1}"
+        theirs = f"model.layers.{i}"
         same(f"{ours}/attention/norm.weight", f"{theirs}.input_layernorm.weight", width)
         for array in arrays_of("qkv"):
             qkv(f"{ours}/attention/qkv", f"{theirs}.self_attn", *array)
-        for key in ("query", "key") if settings.get("head_norm") else ():
+        for key in ("query", "key") if style.head_norm else ():
             same(f"{ours}/attention/head_norm.{key}", f"{theirs}.self_attn.{key[0]}_norm.weight", d)
-        last_product(f"{ours}/attention/out", f"{theirs}.self_attn.o_proj", heads * d)
-        after_attention = "attention/post_norm" if post_norms else "hidden/norm"
+        last_product(f"{ours}/attention/out", f"{theirs}.self_attn.o_proj", model.heads * d)
+        after_attention = "attention/post_norm" if style.post_norms else "hidden/norm"
         same(f"{ours}/{after_attention}.weight", f"{theirs}.post_attention_layernorm.weight", width)
-        if post_norms:
+        if style.post_norms:
             same(f"{ours}/hidden/norm.weight", f"{theirs}.pre_feedforward_layernorm.weight", width)
         for array in arrays_of("up"):
             gate_up(f"{ours}/hidden/up", f"{theirs}.mlp", *array)
         last_product(f"{ours}/hidden/down", f"{theirs}.mlp.down_proj", hidden)
-        if post_norms:
+        if style.post_norms:
             same(f"{ours}/hidden/post_norm.weight", f"{theirs}.post_feedforward_layernorm.weight", width)
     same("head/norm.weight", "model.norm.weight", width)
-    if not options["tied"]:
-        same("head.token", "lm_head.weight", tokens, width)
+    if not model.tied:
+        same("head.token", "lm_head.weight", model.tokens, width)
     return found

@@ -45,7 +45,7 @@ def translate(config: ModelConfig) -> Translation:
 
 
 class PretrainedReader(CheckpointReader):
-    """A folder of transformers. `meta["inputs"]["config"]` keeps its config.json for exports.
+    """A folder of transformers. `described.inputs.config` keeps its config.json for exports.
 
     The weights of a model on the hub are downloaded when they are first needed, so that a model can be refused before.
     """
@@ -66,9 +66,15 @@ class PretrainedReader(CheckpointReader):
             self.fetch()
 
     def _describe(self, model: Translation) -> None:
-        context, shapes = model.options["context"], model.shapes
+        context, shapes = model.transformer.context, model.shapes
         parameters = [[name, list(shape)] for name, shape in shapes.items()]
-        inputs: dict[str, Any] = {"shape": [context], "classes": model.tokens, "scale": 1.0, "shift": 0.0, "context": context}
+        inputs: dict[str, Any] = {
+            "shape": [context],
+            "classes": model.transformer.tokens,
+            "scale": 1.0,
+            "shift": 0.0,
+            "context": context,
+        }
         inputs |= {"features": 0, "class_weights": None, "own_model": False, "config": self._config.fields}
         meta = {
             "identity": model.options | OF_NO_RUN | {"dtype": "f32", "parameters": parameters},
@@ -112,7 +118,7 @@ class PretrainedReader(CheckpointReader):
             for file in safetensors.indexed_files(folder) or [hub.WEIGHTS]:
                 hub.download(self.path, file, folder.name)
         stored = {name.removeprefix(prefix): tensor for name, tensor in safetensors.stored_tensors(folder).items()}
-        if self.model.options["tied"] and HEAD in stored:
+        if self.model.transformer.tied and HEAD in stored:
             embedding = stored.setdefault(self.model.pieces[0].theirs.removeprefix(prefix), stored[HEAD])  # either twin will do
             if _differ(stored[HEAD], embedding):  # transformers keep both too
                 self.was_untied = True
@@ -123,16 +129,17 @@ class PretrainedReader(CheckpointReader):
         return self
 
     def _check(self, stored: dict[str, StoredTensor]) -> None:
-        model, is_gpt = self.model, self.model.options["model"] == "gpt"
+        model = self.model
+        is_gpt = model.transformer.family == "gpt"
         blocks = len({name.split(".")[1] for name in stored if name.startswith("h." if is_gpt else "layers.")})
-        if blocks != model.options["layers"]:
-            field = f"{'n_layer' if is_gpt else 'num_hidden_layers'} {model.options['layers']}"
+        if blocks != model.transformer.layers:
+            field = f"{'n_layer' if is_gpt else 'num_hidden_layers'} {model.transformer.layers}"
             raise CheckpointError(f"{self.path} has {counted(blocks, 'block')} where config.json says {field}")
         expected = {piece.theirs.removeprefix(model.prefix): piece.shape for piece in model.pieces}
         if unknown := {name for name in stored.keys() - expected.keys() - {HEAD} if not model.unused.fullmatch(name)}:
             kind = "GPT2LMHeadModel" if is_gpt else llama.FAMILIES[self._config.fields["model_type"]].name
             raise CheckpointError(
-                f"{self.path} has {min(unknown)}, which hpcai's {model.options['model']} lacks; give a folder of a {kind}"
+                f"{self.path} has {min(unknown)}, which hpcai's {model.transformer.family} lacks; give a folder of a {kind}"
             )
         for name, shape in expected.items():
             if name not in stored or stored[name].shape != shape:

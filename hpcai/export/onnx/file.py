@@ -31,8 +31,8 @@ def content(weights: Weights, cached: bool = False) -> bytes:
     cached: for a gpt that takes and returns keys and values (see gpt.build).
     Raises: UsageError for a model that cannot be exported; CheckpointError if the file's outputs would differ from hpcai's.
     """
-    model = weights.identity["model"]
-    if weights.inputs["own_model"] or model not in table.MODELS:
+    model = weights.described.name
+    if not weights.described.is_builtin:
         raise UsageError(
             f"{weights.path} has model {model}; --to onnx is for {', '.join(name for name in table.MODELS if name != 'llama')}"
         )
@@ -48,7 +48,7 @@ def content(weights: Weights, cached: bool = False) -> bytes:
         gpt.build(graph, weights, cached)
     else:
         encoding = restored.encoding
-        sparse = bool(encoding["features"])
+        sparse = bool(restored.inputs.features)
         y = parameters.sparse_scores(graph, weights) if sparse else layer_scores(graph, weights, samples.read(graph, encoding))
         samples.write(graph, encoding, y)
     metadata = {"digest": restored.digest} | ({} if model == "gpt" else {"labels": class_names(restored)})
@@ -60,7 +60,7 @@ def content(weights: Weights, cached: bool = False) -> bytes:
 def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
     """Add the model's layers, and return their outputs for samples x. Raises: UsageError for a layer of an unknown kind."""
     parameters, is_image, skipped = Parameters(graph, weights), False, []
-    for i, layer in enumerate(table.rebuild(weights.identity, weights.inputs).layers):
+    for i, layer in enumerate(weights.described.build().layers):
         shape = layer.settings.get("shape", ())
         if layer.kind == "linear":
             x = parameters.product(x, layer.name, layer.transposed)
@@ -86,7 +86,7 @@ def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
         elif layer.kind == "reshape" and len(shape) == 1:
             x, is_image = graph.add("Flatten", graph.add("Transpose", x, perm=[0, 2, 3, 1]) if is_image else x), False
         elif layer.kind in ("reshape", "channels_last") and len(shape) == 3 and i == 0:
-            x, is_image = _images(graph, x, tuple(weights.inputs["shape"]), shape, layer.kind == "channels_last"), True
+            x, is_image = _images(graph, x, weights.described.inputs.shape, shape, layer.kind == "channels_last"), True
         else:
             raise UsageError(f"{weights.path} has the layer {layer.name}, which --to onnx does not know; take --to safetensors")
     return x

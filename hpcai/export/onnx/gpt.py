@@ -5,7 +5,6 @@ Activations are (rows, width), as in nn/sequence.py. All sizes come from the arr
 
 from __future__ import annotations
 
-from itertools import count, takewhile
 from math import sqrt
 from typing import NamedTuple
 
@@ -47,15 +46,16 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
     past = [graph.input(name, np.float32, "batch", x.shape[1], "past", x.shape[3]) for name, x in empty_past.items()]
     window = _window(graph, tokens, past[0] if cached else None)
     x, present = nodes.embedding(window), list[str]()
-    for i, name in enumerate(_blocks(weights)):
+    for i in range(nodes.model.layers):
+        name = f"block{i + 1}"
         y, keys_values = nodes.attention(f"{name}/attention", x, window, past[2 * i : 2 * i + 2])
         x = graph.add("Add", x, y)
         x = graph.add("Add", x, nodes.hidden(f"{name}/hidden", x))
         present += keys_values
-    head = "head.token" if "head.token" in weights.arrays else "embedding.token"
+    head = "embedding.token" if nodes.model.tied else "head.token"
     scores = nodes.parameters.scores(nodes.norm("head/norm", x), head)
     shape = graph.add("Concat", window.shape, graph.constant(np.array([-1])), axis=0)
-    graph.output("logits", graph.add("Reshape", scores, shape), np.float32, "batch", "length", len(weights.arrays[head]))
+    graph.output("logits", graph.add("Reshape", scores, shape), np.float32, "batch", "length", nodes.model.tokens)
     for (name, empty), tensor in zip(empty_past.items(), present, strict=False):
         _, heads, _, head_width = empty.shape
         graph.output(name.replace("past_key_values", "present"), tensor, np.float32, "batch", heads, "total", head_width)
@@ -63,15 +63,9 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
 
 def empty_cache(weights: Weights, rows: int) -> dict[str, Array]:
     """Return the empty key/value cache with which sequences begin: (rows, heads, 0, head width) each."""
-    cache = dict[str, Array]()
-    for i, name in enumerate(_blocks(weights)):
-        _, heads, head_width, _ = weights.arrays[f"{name}/attention/qkv.weight"].shape
-        cache |= {f"past_key_values.{i}.{kind}": np.zeros((rows, heads, 0, head_width), np.float32) for kind in CACHED}
-    return cache
-
-
-def _blocks(weights: Weights) -> list[str]:
-    return [*takewhile(lambda name: f"{name}/attention/qkv.weight" in weights.arrays, (f"block{i}" for i in count(1)))]
+    model = weights.described.transformer
+    names = [f"past_key_values.{i}.{kind}" for i in range(model.layers) for kind in CACHED]
+    return {name: np.zeros((rows, model.heads, 0, model.head_width), np.float32) for name in names}
 
 
 def _window(graph: Graph, tokens: str, keys: str | None) -> Window:
@@ -92,20 +86,20 @@ class _Gpt:
 
     def __init__(self, graph: Graph, weights: Weights):
         self.graph, self.parameters = graph, Parameters(graph, weights)
-        self.shapes = {name: x.shape for name, x in weights.arrays.items()}
-        self.gelu = GELUS[weights.identity.get("gelu") or "exact"]
+        self.model = weights.described.transformer
+        self.gelu = GELUS[self.model.gelu]
 
     def embedding(self, window: Window) -> str:
         """Return the first activations."""
-        add, width = self.graph.add, self.shapes["embedding.token"][1]
+        add = self.graph.add
         tokens = add("Gather", self.parameters.matrix("embedding.token"), window.tokens)
         x = add("Add", tokens, add("Gather", self.parameters.matrix("embedding.position"), window.positions))
-        return add("Reshape", x, self.graph.constant(np.array([-1, width])))
+        return add("Reshape", x, self.graph.constant(np.array([-1, self.model.width])))
 
     def norm(self, name: str, x: str) -> str:
         """Return LayerNorm of each row, or RMSNorm, which has no bias."""
         add, weight = self.graph.add, self.parameters.vector(f"{name}.weight")
-        if f"{name}.bias" in self.parameters:
+        if self.model.norm == "layer":
             return add("LayerNormalization", x, weight, self.parameters.vector(f"{name}.bias"), epsilon=EPSILON)
         square = add("ReduceMean", add("Mul", x, x), self.graph.constant(np.array([1])))
         root = add("Sqrt", add("Add", square, self.graph.constant(np.float32(EPSILON))))
@@ -119,7 +113,8 @@ class _Gpt:
     def attention(self, name: str, x: str, window: Window, past: list[str]) -> tuple[str, list[str]]:
         """Return an attention branch, and the keys and values of all tokens so far, (batch, heads, total, head width)."""
         graph, add = self.graph, self.graph.add
-        _, heads, head_width, _ = self.shapes[f"{name}/qkv.weight"]
+        heads = self.model.heads
+        head_width = self.model.head_width
         x = self.parameters.product(self.norm(f"{name}/norm", x), f"{name}/qkv", transposed=True)
         x = add("Reshape", x, add("Concat", window.shape, graph.constant(np.array([3, heads, head_width])), axis=0))
         x = add("Transpose", x, perm=[2, 0, 3, 1, 4])  # (3, batch, heads, length, width of a head)

@@ -17,7 +17,7 @@ class Parameters:
     """The parameters of a model by name. All sizes come from their shapes."""
 
     def __init__(self, graph: Graph, weights: Weights):
-        self.graph, self.group = graph, weights.identity.get("group", 0)
+        self.graph, self.group = graph, weights.described.group
         arrays = weights.arrays
         self.arrays = {name: x if f"{name}.scale" in arrays else x.astype(np.float32) for name, x in arrays.items()}
 

@@ -41,10 +41,12 @@ def require(content: bytes, restored: Restored, empty_cache: Callable[[int], Arr
     empty_cache(rows): for a gpt with a key/value cache. Raises: CheckpointError if the outputs differ.
     """
     run, rng = runner(content), np.random.default_rng(0)
-    encoding, tolerance = restored.encoding, TOLERANCES[restored.identity.get("quantized", restored.identity["dtype"])]
+    encoding = restored.encoding
+    described = restored.described
+    tolerance = TOLERANCES[described.quantized or described.dtype]
     for rows in BATCH_SIZES:
-        if encoding["context"]:
-            tokens = rng.integers(0, encoding["classes"], (rows, encoding["context"]))
+        if described.inputs.context:
+            tokens = rng.integers(0, described.inputs.classes, (rows, described.inputs.context))
             actual = _in_two_parts(run, tokens, empty_cache(rows)) if empty_cache else run({"input_ids": tokens})["logits"]
             expected = scores(restored, tokens).reshape(actual.shape)
         else:
