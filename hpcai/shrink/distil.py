@@ -7,6 +7,7 @@ import io
 import shutil
 import signal
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from hpcai.checkpoint import finding, weights
 from hpcai.core.text import counted
@@ -38,7 +39,7 @@ def distilled(model: Shrunken, teacher: str, setting: ShrinkContext) -> Shrunken
     origin = model.parents[0]["path"] if model.parents else model.path
     original = setting.comm.on_all(lambda: finding.newest(origin))
     legacy = {"label_column": model.identity.get("label"), "ignore_columns": model.identity.get("ignore")}  # of an older version
-    recorded = original.record.options or legacy
+    recorded: dict[str, Any] = original.record.options or legacy
     tokenizer = finding.find_file(original.path, text.FILE)
     options = {name: recorded[name] for name in DATA_OPTIONS if recorded.get(name)}
     options |= {name: model.identity.get(name) for name in (*RUN_OPTIONS, *described.spec.settings)}
