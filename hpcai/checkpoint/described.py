@@ -155,7 +155,7 @@ class StoredMesh(NamedTuple):
     pp: int
 
 
-class RunRecord(NamedTuple):
+class RunMetadata(NamedTuple):
     """The run that wrote a checkpoint. A model without a run has one rank, and nothing in the other fields.
 
     parents: the checkpoints from which this one was made, each with `relation`, `digest` and `path`.
@@ -174,7 +174,7 @@ class RunRecord(NamedTuple):
     history: Sequence[dict[str, Any]]
 
     @classmethod
-    def parse(cls, meta: Mapping[str, Any]) -> RunRecord:
+    def parse(cls, meta: Mapping[str, Any]) -> RunMetadata:
         """Return the view of a manifest's `meta`."""
         ranks = meta.get("ranks", 1)
         return cls(

@@ -18,7 +18,7 @@ from hpcai.checkpoint import boxes, consistency, rank_shards, shards, storage
 from hpcai.checkpoint import manifest as manifests
 from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.contents import KINDS, ArraySpan, FlatLayout, Kind, Manifest, Shard, spans_of
-from hpcai.checkpoint.described import RunRecord, StoredModel
+from hpcai.checkpoint.described import RunMetadata, StoredModel
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST
 from hpcai.checkpoint.schema import SchemaError
@@ -78,9 +78,9 @@ class CheckpointReader:
         return StoredModel.parse(self.meta["identity"], self.meta.get("inputs"))
 
     @property
-    def record(self) -> RunRecord:
+    def record(self) -> RunMetadata:
         """What the manifest says about the run that wrote it."""
-        return RunRecord.parse(self.meta)
+        return RunMetadata.parse(self.meta)
 
     @property
     def digest(self) -> str:

@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcai.checkpoint import adapters, bundle, consistency, finding, format
 from hpcai.checkpoint.contents import Manifest
-from hpcai.checkpoint.described import RunRecord, StoredModel
+from hpcai.checkpoint.described import RunMetadata, StoredModel
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
@@ -96,7 +96,7 @@ def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
 
 def require_unquantised(path: str, meta: Mapping[str, Any], action: str) -> None:
     """Raise CheckpointError for a quantised model. meta: its manifest's. action: completes "which cannot be"."""
-    _require_unquantised(path, StoredModel.parse(meta["identity"], None), RunRecord.parse(meta).parents, action)
+    _require_unquantised(path, StoredModel.parse(meta["identity"], None), RunMetadata.parse(meta).parents, action)
 
 
 def _require_unquantised(path: str, model: StoredModel, parents: Sequence[Mapping[str, str]], action: str) -> None:

@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from hpcai.checkpoint.described import RunRecord
+from hpcai.checkpoint.described import RunMetadata
 from hpcai.core.text import printable
 from hpcai.registry import history
 from hpcai.registry.state import Version
@@ -22,7 +22,7 @@ _MARKDOWN = re.compile(r"[\\`*|~]|(?<![^\W_])_|_(?![^\W_])|\](?=\()")
 
 def card(name: str, step: int, meta: dict[str, Any], metrics: dict[str, Any]) -> bytes:
     """Return the bytes of card.json for a checkpoint's step and metadata, and evaluation metrics."""
-    record = RunRecord.parse(meta)
+    record = RunMetadata.parse(meta)
     identity = dict(meta["identity"])
     shapes = [parameter[1] for parameter in (*identity.pop("parameters"), *(meta.get("levels") or []))]
     return json.dumps(

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import finding, naming, weights
-from hpcai.checkpoint.described import RunRecord
+from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
@@ -119,7 +119,7 @@ def _digest(source: CheckpointReader) -> str:
     return hasher.hexdigest()
 
 
-def _differences(card: Mapping[str, Any], record: RunRecord, overrides: Mapping[str, str]) -> list[str]:
+def _differences(card: Mapping[str, Any], record: RunMetadata, overrides: Mapping[str, str]) -> list[str]:
     """Describe how two runs differ, apart from their parameters."""
     differences = [
         f"--{name.replace('_', '-')} {value} (was {json.dumps(card['options'].get(name))})" for name, value in overrides.items()

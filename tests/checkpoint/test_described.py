@@ -5,7 +5,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import finding, weights
-from hpcai.checkpoint.described import ModelInputs, RunRecord, StoredAdapters, StoredModel
+from hpcai.checkpoint.described import ModelInputs, RunMetadata, StoredAdapters, StoredModel
 from hpcai.errors import UsageError
 from hpcai.export import pretrained
 from hpcai.inference import splitting
@@ -20,7 +20,7 @@ def test_fields_that_earlier_versions_lack_get_their_defaults():
     stored = StoredModel.parse(FIRST_GPT, None)
     assert stored.transformer == gpt.describe(gpt.Shape(layers=1, width=8, heads=2, context=4))
     assert (stored.quantized, stored.group, stored.trained_quantized, stored.adapters) == ("", 0, "", None)
-    record = RunRecord.parse({"ranks": 3, "provenance": None})
+    record = RunMetadata.parse({"ranks": 3, "provenance": None})
     assert (record.mesh, record.parents, record.options, record.history) == ((3, 1, 1), (), None, ())
 
 

@@ -21,10 +21,6 @@ class Parameters:
         arrays = weights.arrays
         self.arrays = {name: x if f"{name}.scale" in arrays else x.astype(np.float32) for name, x in arrays.items()}
 
-    def __contains__(self, name: str) -> bool:
-        """Return whether the model has this parameter."""
-        return name in self.arrays
-
     def product(self, x: str, layer: str, transposed: bool = False) -> str:
         """Return x W + b for rows x. transposed: the parameter is W^T."""
         weight, bias = f"{layer}.weight", self._bias(layer)
