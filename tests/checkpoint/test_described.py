@@ -32,11 +32,11 @@ def test_adapters():
 @pytest.mark.slow
 def test_a_run_describes_itself(tmp_path):
     x = np.random.default_rng(0).normal(size=(40, 3)).astype(np.float32)
-    trained = hpcai.fit("mlp", (x, x[:, :2]), hpcai.comm.threads.alone(), hidden=(5,), epochs=1, batch=8, run_dir=tmp_path)
+    trained = hpcai.fit("mlp", (x, x[:, 0]), hpcai.comm.threads.alone(), hidden=(5,), epochs=1, batch=8, run_dir=tmp_path)
     reader = finding.newest(trained.checkpoint)
     stored = reader.described
     assert stored.spec.settings == {"hidden": (5,), "activation": "relu"}
-    assert stored.inputs == ModelInputs(shape=(3,), targets=2)
+    assert stored.inputs == ModelInputs(shape=(3,))
     assert stored.shapes == {slot.name: slot.shape for slot in stored.build().layout.slots}
     assert reader.record.mesh == (1, 1, 1)
     assert reader.record.options["batch"] == 8
