@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from hpcai.predict.predictions import predictions as predictions
     from hpcai.reduce.gradients import GradientReducer as GradientReducer
     from hpcai.run.run import Run as Run
+    from hpcai.run.tracked.declarations import per_rank as per_rank
+    from hpcai.run.tracked.declarations import sharded as sharded
     from hpcai.train.api import Saved as Saved
     from hpcai.train.api import Trained as Trained
     from hpcai.train.api import fit as fit
@@ -55,6 +57,8 @@ _HOME = {
     "load": "hpcai.train.api:load",
     "complete": "hpcai.inference.complete:complete",
     "Run": "hpcai.run.run:Run",
+    "sharded": "hpcai.run.tracked.declarations:sharded",
+    "per_rank": "hpcai.run.tracked.declarations:per_rank",
     "GradientReducer": "hpcai.reduce.gradients:GradientReducer",
     "Trained": "hpcai.train.api:Trained",
     "Saved": "hpcai.train.api:Saved",

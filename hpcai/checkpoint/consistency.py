@@ -23,7 +23,7 @@ from hpcai.core.text import counted
 PARTIAL = ("memory", "residual", "owed")
 """The arrays that may lack elements: the residuals of compression, which only some parameters have."""
 
-WITHOUT_LAYOUT = ("reducer.", "levels", "untrained")
+WITHOUT_LAYOUT = ("reducer.", "levels", "untrained", "state.")
 """The beginnings of the names of arrays that are not laid out like the parameters."""
 
 REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {"number": ("mean", "deviation"), "numbers": ("values", "columns"), "hashed": ()}
@@ -81,6 +81,8 @@ def check_shards(manifest: Manifest) -> None:
         if array.startswith(("params", "optimizer.")) and layout_counts[array] != filled:
             raise SchemaError(f"have {array} of {layout_counts[array]} layouts instead of {filled}", "shards")
     _levels(manifest)
+    if manifest.kind == "state":
+        _state(manifest.meta["state"]["index"], dtypes, spans.get((0, "state.shared"), []))
 
 
 def files(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
@@ -246,6 +248,16 @@ def _levels(manifest: Manifest) -> None:
     stored = sum(span.elements for shard in manifest.shards for span in shard.spans if span.array == "levels")
     if stored != expected:
         raise SchemaError(f"have {counted(stored, 'byte')} of levels, where meta.levels has {expected}", "shards")
+
+
+def _state(index: int, dtypes: dict[str, str], shared: Sequence[ArraySpan]) -> None:
+    """Check that the arrays of tracked state are bytes, and that its index begins within them."""
+    for array, dtype in dtypes.items():
+        if not array.startswith("state.") or dtype != "int8":
+            raise SchemaError(f"have {array} as {dtype} in a checkpoint of the kind state", "shards")
+    nbytes = max((span.stop for span in shared), default=0)
+    if index >= nbytes:
+        raise SchemaError(f"is {index}, where state.shared has {counted(nbytes, 'byte')}", "meta.state.index")
 
 
 def level_bytes(shape: Sequence[int], dtype: str) -> int:

@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 from hpcai.checkpoint.boxes import ArrayPart
 from hpcai.checkpoint.shards import StoredRun, name_and_copy
 
-Kind = Literal["training", "model", "agent", "embeddings"]
+Kind = Literal["training", "model", "agent", "embeddings", "state"]
 """What a checkpoint holds. It decides which fields `meta` must have (see manifest.schema.json)."""
 
 
@@ -24,6 +24,7 @@ KINDS: dict[Kind, KindWords] = {
     "model": KindWords("parameters alone", "begin a run from it with --weights"),
     "agent": KindWords("an agent of hpcai.rl", "use hpcai.rl.load, or give another folder"),
     "embeddings": KindWords("tables of hpcai.Embeddings", "use Embeddings.restore, or give another folder"),
+    "state": KindWords("the state that an hpcai.Run tracks", "resume it with its own program, or give another folder"),
 }
 
 

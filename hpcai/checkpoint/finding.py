@@ -46,7 +46,8 @@ def newest(path: str) -> CheckpointReader:
     A folder of transformers, or the name of a model on the hub, opens as a checkpoint of step 0.
 
     Raises: CheckpointError if there is no checkpoint or all are damaged, with the newest one's error. Also if a newer version of
-        hpcai has written the checkpoint, since the user does not mean an older checkpoint.
+        hpcai has written the checkpoint, since the user does not mean an older checkpoint; and if it is the state of
+        an hpcai.Run.
     """
     if folder := hub.folder_of(path):
         return PretrainedReader(path, folder)
@@ -56,6 +57,7 @@ def newest(path: str) -> CheckpointReader:
     reader = search(store, name, lambda reader: reader, warns=False)
     if reader is None:
         raise CheckpointError(f"{path} holds no complete checkpoint; {ADVICE}")
+    reader.require_model()
     return reader
 
 

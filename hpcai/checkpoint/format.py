@@ -103,6 +103,11 @@ class CheckpointReader:
                 f"expected a checkpoint of {KINDS[kinds[0]].holds}, got {found.holds} in {self.path}; {found.use}"
             )
 
+    def require_model(self) -> None:
+        """Raise CheckpointError for tracked state, the one kind of checkpoint that has no parameters."""
+        if self.kind == "state":
+            self.require_kind("training")
+
     def spans(self, array: str, layout: int) -> list[tuple[Shard, ArraySpan]]:
         """Return the shards that have a part of an array, or of one copy of it, each with its span of that array."""
         name, copy = name_and_copy(array)
@@ -346,6 +351,7 @@ def read(path: str | Path) -> tuple[int, Checkpoint]:
 
 def content(reader: CheckpointReader) -> Checkpoint:
     """Return the content of an opened checkpoint, as `read` does."""
+    reader.require_model()
     reader.check_headers()
     try:
         return Checkpoint(_joined_arrays(reader), reader.meta)

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import job, votes
+from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import number, one_of, require, whole
 from hpcai.core.text import counted, in_bytes, short_repr
 from hpcai.core.xp import Array
@@ -281,6 +282,21 @@ class Loader:
             if self._gave_last and self.epoch == epoch:  # as where islice or zip never asks for more
                 self._move(epoch + 1, 0)
 
+    def endless(self) -> Iterator[dict[str, Array]]:
+        """Return an iterator over the batches of one epoch after the other, for `next` in each step.
+
+        Unlike a generator it goes on after an error, so it also serves the ranks that `Run.repeat` has left after a failure.
+        """
+        return iter(self._next_of_any_epoch, None)
+
+    def _next_of_any_epoch(self) -> dict[str, Array]:
+        if not self._remaining():
+            self._move(self.epoch + 1, 0)
+        batch = self._next()
+        if self._gave_last:
+            self._move(self.epoch + 1, 0)
+        return batch
+
     def _remaining(self) -> int:
         """Return the number of samples that this epoch has yet to give."""
         rest = self.samples - self.position
@@ -349,17 +365,32 @@ class Loader:
         Raises: UsageError for a value that is no state, or that differs between ranks; DataError for the state of other files.
         """
         ranks = self.feed.ranks
-        own = ranks.on_all(lambda: self._checked(state))
+        own = ranks.on_all(lambda: self.position_in(state))
         first = ranks.broadcast_object(own)
         if other := votes.first(ranks, None if own == first else f"{own} on rank {ranks.rank}"):
             raise UsageError(f"expected the same state on all ranks, got {first} on rank 0 and {other}")
-        self.feed.require_window(own["window"], "the state's order")
-        self.seed = own["seed"]
-        self.window = own["window"]
-        self._move(own["epoch"], own["position"])
+        self.go_to(own)
         return self
 
-    def _checked(self, state: Any) -> dict[str, int]:
+    def go_to(self, position: dict[str, int]) -> None:
+        """Continue from a result of `position_in`, which is the same on all ranks. Not collective."""
+        self.seed = position["seed"]
+        self.window = position["window"]
+        self._move(position["epoch"], position["position"])
+
+    def rebind(self, comm: Communicator) -> None:
+        """Share the remaining batches among other ranks, which read the samples again. Not collective.
+
+        Raises: DataError if they cannot hold the samples that are shuffled together.
+        """
+        feed = Feed(self.feed.index, CommunicatorRanks(comm), self.feed.memory, self.feed.caches)
+        feed.require_window(self.window, "the loader's order")
+        feed.broken = self.feed.broken
+        self._close()
+        self.feed = feed
+
+    def position_in(self, state: Any) -> dict[str, int]:
+        """Return seed, epoch, position and window of a state. Not collective. Raises: as `from_state`."""
         own = self.state()
         if not isinstance(state, Mapping) or state.get("format") != STATE_FORMAT or not state.keys() >= own.keys():
             raise UsageError(f"expected the result of Loader.state(), of format {STATE_FORMAT}, got {short_repr(state)}")
@@ -372,4 +403,5 @@ class Loader:
             )
         limits = {"seed": MAX_SEED, "epoch": MAX_EPOCH, "position": self.samples, "window": self.samples}
         require(**{f"the state's {name}": (state[name], whole(0, most)) for name, most in limits.items()})
+        self.feed.require_window(state["window"], "the state's order")
         return {name: int(state[name]) for name in limits}

@@ -154,10 +154,16 @@ class CommunicatorRanks(LoaderRanks):
                 receivers.broadcast(content[start : start + BROADCAST_BYTES])
             self.comm.barrier()
 
+    @property
+    def messages(self) -> Communicator:
+        """The same ranks, for messages that cannot meet the program's. The first use is collective."""
+        self._messages = self._messages or self.comm.split(0)
+        assert self._messages is not None
+        return self._messages
+
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
-        """See LoaderRanks. The messages have their own communicator, where they cannot meet the program's."""
-        comm = self._messages = self._messages or self.comm.split(0)
-        assert comm is not None
+        """See LoaderRanks."""
+        comm = self.messages
         sizes = np.zeros((self.size, 1), np.int64)
         sizes[list(parts), 0] = [len(part) for part in parts.values()]
         comm.alltoall(sizes)

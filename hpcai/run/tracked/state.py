@@ -3,45 +3,212 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from hpcai.checkpoint.format import CheckpointReader
+from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
-from hpcai.errors import UsageError
+from hpcai.core import log
+from hpcai.core.text import counted, name_list, one_line
+from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.run.state import Capture
+from hpcai.run.tracked import arrays, kinds, reducers, structure
+from hpcai.run.tracked.declarations import Declaration, Declared
+from hpcai.run.tracked.group import StateRanks
+from hpcai.run.tracked.reading import SavedState
+from hpcai.run.tracked.recovering import StateCopy
+from hpcai.run.tracked.resuming import Restoration, Resumption
+from hpcai.run.tracked.tree import ARRAY, PLAIN, StateNode, digest_of_all, digests, nodes, with_arrays
+from hpcai.run.tracked.writing import StateLayout
 
 Resume = Callable[[Callable[[CheckpointReader], Any]], Any]
 """As `Run.resume`."""
+
+_AT_TRACK = "use the same seed on all ranks or comm.broadcast, or track it as hpcai.per_rank(...) or hpcai.sharded(...)"
+_AT_CHECKPOINT = (
+    "no checkpoint was written; reduce it in each step, or, if ranks may differ in it as in BatchNorm's buffers, track "
+    "hpcai.per_rank({name}, merge='mean')"
+)
+
+
+class Beginning(NamedTuple):
+    """The structure of a name at `track`, and the digests of those with which its run has begun (see structure.py)."""
+
+    structure: structure.Structure
+    digests: list[str]
 
 
 class TrackedState:
     """The RecoverableState of `Run.track`. values: the present value of each name."""
 
     def __init__(self, comm: Communicator, resume: Resume):
-        self.comm = comm
         self.values: dict[str, Any] = {}
+        self._ranks = StateRanks(comm)
         self._resume = resume
+        self._declarations: dict[str, Declaration] = {}
+        self._beginnings: dict[str, Beginning] = {}
+        self._has_looked = False
+        self._resumption: Resumption | None = None
+        self._copy: StateCopy | None = None
+        self._replaced: set[str] = set()
+        self._first_step: int | None = None
+        self._first_digests: dict[str, str] = {}
 
     def add(self, values: dict[str, Any]) -> None:
         """Track new names, and restore them from the checkpoint that the run resumes. Collective. Raises: on all ranks."""
-        raise UsageError("track is not available yet")
+        ranks = self._ranks
+        given = {name: _declared(values[name]) for name in sorted(values)}
+        declarations = {name: declared.declaration for name, declared in given.items()}
+        ranks.comm.require_same("all ranks must declare state in the same way", **declarations)
+        trees = ranks.on_all(lambda: {name: self._describe(name, new.value, new.declaration) for name, new in given.items()})
+        resumption = self._resumed()
+        restorations: dict[str, Restoration] = {}
+        if resumption is None:
+            compared = [name for name in given if not declarations[name].is_own]
+            found = {name: digests(trees[name], name, declarations[name].axis) for name in compared}
+            self._require_replicated(found, declarations, _AT_TRACK)
+        else:
+            restorations = {
+                name: resumption.prepare(name, new.declaration, new.value, trees[name]) for name, new in given.items()
+            }
+        for name, declared in given.items():
+            own = structure.structure_of(trees[name], name, declared.declaration.axis)
+            earlier = restorations[name].beginnings[:1] if restorations else []
+            self._beginnings[name] = Beginning(own, list(dict.fromkeys([*earlier, digest_of_all(own)])))
+        restored = ranks.comm.on_all(lambda: {name: _applied(name, restoration) for name, restoration in restorations.items()})
+        self.values.update({name: declared.value for name, declared in given.items()} | restored)
+        self._declarations.update(declarations)
 
     def replace(self, name: str, value: Any) -> None:
         """Give a tracked name its new value. Not collective; loops call it in every step."""
+        if type(value) is Declared:
+            if value.declaration != self._declarations[name]:
+                raise UsageError(f"{name}: expected the declaration that track got first, got another; give the value alone")
+            value = value.value
         self.values[name] = value
+        self._replaced.add(name)
 
     def seal(self) -> None:
         """Before the first step, check that all of the resumed checkpoint is tracked. Collective. Raises: on all ranks."""
-        raise UsageError("track is not available yet")
+        if (resumption := self._resumed()) is not None:
+            resumption.require_all_tracked(self.values)
+        self._resumption = None
+        self._replaced.clear()
 
     def capture(self, step: int) -> Capture:
         """As RunState.capture."""
-        raise UsageError("track is not available yet")
+        ranks = self._ranks
+        names = sorted(self.values)
+        declarations = self._declarations
+        trees = ranks.on_all(lambda: {name: self._on_host(name) for name in names})
+        found = {name: digests(trees[name], name, declarations[name].axis) for name in names}
+        compared = [name for name in names if not declarations[name].is_own]
+        self._require_replicated({name: found[name] for name in compared}, declarations, _AT_CHECKPOINT)
+        self._warn_of_stale(step, trees, found)
+        layout = StateLayout(ranks)
+        for name in names:
+            beginnings = self._beginnings[name].digests
+            if not declarations[name].is_own:
+                layout.add_tree(name, declarations[name], trees[name], beginnings)
+            else:
+                layout.add_records(name, declarations[name], trees[name], beginnings, ranks.common(found[name]))
+        return layout.capture(step)
 
     def remember(self) -> None:
         """As RecoverableState.remember."""
-        raise UsageError("track is not available yet")
+        self._copy = StateCopy(self.values, self._declarations, self._ranks.size, self._copy)
 
     def recover(self, comm: Communicator, survivors: Sequence[int]) -> None:
         """As RecoverableState.recover."""
-        raise UsageError("track is not available yet")
+        assert self._copy is not None
+        self._ranks = StateRanks(comm)
+        if votes.any_true(comm, not self._first_digests):  # the failure came while the ranks compared them
+            self._first_digests = {}
+        self.values.update(self._copy.restore(self._ranks))
+
+    def _resumed(self) -> Resumption | None:
+        """Return the resume of this run; None if it starts afresh. The first call reads the checkpoint. Collective."""
+        if not self._has_looked:
+            saved = self._resume(lambda reader: SavedState(reader, self._ranks))
+            self._resumption = None if saved is None else Resumption(saved, self._ranks)
+            self._has_looked = True
+        return self._resumption
+
+    def _describe(self, name: str, value: Any, declaration: Declaration) -> StateNode:
+        if declaration.spread == "a reducer":
+            comm = self._ranks.comm
+            if not reducers.is_reducer(value):
+                raise UsageError(f"{name}: expected a GradientReducer, as track got first, got {type(value).__name__}")
+            if (value.comm.rank, value.comm.size) != (comm.rank, comm.size):
+                raise UsageError(
+                    f"{name}: expected a reducer of the run's {counted(comm.size, 'rank')}, got one of other ranks; give both "
+                    "the same comm"
+                )
+            return reducers.describe(value, name)
+        tree = kinds.describe(value, name)
+        if declaration.axis is not None:
+            structure.require_cuttable(tree, name, declaration.axis)
+        return tree
+
+    def _on_host(self, name: str) -> StateNode:
+        tree = self._describe(name, self.values[name], self._declarations[name])
+        structure.require_restorable(tree, name, self._beginnings[name].structure)
+        return with_arrays(tree, name, lambda _, x: arrays.host(x))
+
+    def _require_replicated(self, by_name: dict[str, dict[str, str]], declarations: dict[str, Declaration], advice: str) -> None:
+        """Raise UsageError, on all ranks, if one of these digests differs between ranks. Collective."""
+        if difference := self._ranks.difference({path: digest for found in by_name.values() for path, digest in found.items()}):
+            name = next((name for name in by_name if difference.startswith((f"{name}[", f"{name}:"))), "...")
+            if declarations.get(name, Declaration()).spread == "sharded":
+                advice = "the parts of sharded state may differ only in their values, and in their length along its axis"
+            raise UsageError(f"{difference}; {advice.format(name=name)}")
+
+    def _warn_of_stale(self, step: int, trees: dict[str, StateNode], found: dict[str, dict[str, str]]) -> None:
+        """Warn of names that have neither changed nor been replaced between the first step and the first checkpoint after it.
+
+        The first call is the run's trial before the first step. Collective.
+        """
+        if self._first_step is not None and not (self._first_digests and step > self._first_step):
+            return
+        present = {}
+        for name, tree in trees.items():
+            declaration = self._declarations[name]
+            with_values = digests(tree, name) if declaration.spread == "sharded" else found[name]
+            watched = [] if declaration.spread == "a reducer" else _watched(tree, name)
+            present[name] = digest_of_all({path: with_values[path] for path in watched}) if watched else ""
+        if self._first_step is None:
+            self._first_step = step
+            self._first_digests = present
+            return
+        unchanged = {name for name, digest in present.items() if digest and digest == self._first_digests[name]}
+        stale = sorted(self._ranks.comm.allreduce_object(unchanged - self._replaced, set.intersection))
+        self._first_digests = {}
+        if stale and self._ranks.rank == 0:
+            log.warn(
+                f"{name_list(stale)} did not change in {counted(step - self._first_step, 'step')}, so checkpoints hold the first "
+                f"value; if the loop makes a new value, as by x = x + 1, call run.track({stale[0]}=...) with it in each step"
+            )
+
+
+def _declared(value: Any) -> Declared:
+    if isinstance(value, Declared):
+        return value
+    return Declared(value, Declaration("a reducer" if reducers.is_reducer(value) else "replicated"))
+
+
+def _applied(name: str, restoration: Restoration) -> Any:
+    try:
+        return restoration.apply()
+    except HpcaiError:
+        raise
+    except Exception as error:  # of the program's load_state_dict
+        raise CheckpointError(f"{name} does not take its state from the checkpoint: {one_line(error)}") from error
+
+
+def _watched(tree: StateNode, name: str) -> list[str]:
+    """Return the paths of which one should change in a loop: the arrays, and the members of a value that is immutable."""
+    if tree.kind in (PLAIN, "tuple", "namedtuple"):
+        return [path for path, _ in nodes(tree, name)]
+    if tree.kind not in (ARRAY, kinds.KEY) and kinds.KINDS[tree.kind].is_random:
+        return []
+    return [path for path, node in nodes(tree, name) if node.kind == ARRAY]

@@ -1,0 +1,70 @@
+"""How state is spread over the ranks: replicated, unless `sharded` or `per_rank` declares otherwise."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, NamedTuple
+
+from hpcai.core.arguments import one_of, require, whole
+
+MergeRule = Literal["sum", "mean", "max", "min", "first", "reset"]
+
+MAX_DIMS = 64
+
+
+class Declaration(NamedTuple):
+    """How the state of one name is spread. axis: of sharded state. merge: of per-rank state."""
+
+    spread: Literal["replicated", "sharded", "per rank", "a reducer"] = "replicated"
+    axis: int | None = None
+    merge: MergeRule | None = None
+
+    @property
+    def is_own(self) -> bool:
+        """Whether each rank has a whole value of its own, which is not compared with that of others."""
+        return self.spread in ("per rank", "a reducer")
+
+
+class Declared:
+    """A value with its declaration, for `Run.track`."""
+
+    __slots__ = ("declaration", "value")
+
+    def __init__(self, value: Any, declaration: Declaration):
+        self.value = value
+        self.declaration = declaration
+
+    def __repr__(self) -> str:
+        return f"<{type(self.value).__name__}, {self.declaration.spread}, for Run.track>"
+
+
+def sharded(value: Any, axis: int = 0) -> Declared:
+    """Declare for `Run.track` that each rank has a part of an array. The parts follow each other in the order of the ranks.
+
+    Parts may be uneven or empty. At a resume each rank gives an array of the length that it wants then, on any number of ranks;
+    the lengths must have the same sum as in the checkpoint.
+
+    Args:   value: an array, or a nest of arrays. Its numbers, texts and arrays without dimensions are replicated.
+            axis: along which the arrays are cut.
+    Raises: UsageError.
+    """
+    require(axis=(axis, whole(-MAX_DIMS, MAX_DIMS - 1)))
+    return Declared(value, Declaration("sharded", axis=int(axis)))
+
+
+def per_rank(value: Any, merge: MergeRule | None = None) -> Declared:
+    """Declare for `Run.track` that each rank has a value of its own. On the same number of ranks each gets its value back.
+
+    Arrays that are equal on all ranks, such as the weights beside the buffers of a BatchNorm, are stored once.
+
+    Args:   value: anything that `Run.track` takes.
+            merge: what a resume on another number of ranks does with each number and each element of an array.
+                "sum": the values are spread over the new ranks, so that their total stays.
+                "mean", "max", "min": all ranks get that of the former ranks.
+                "first": all ranks get the value of the former rank 0.
+                "reset": the value stays as the program has made it.
+                None: such a resume is refused, unless the value has only random generators.
+                Under every rule, random generators and JAX's typed keys then get a new seed for each rank.
+    Raises: UsageError.
+    """
+    require(merge=(merge, one_of(None, "sum", "mean", "max", "min", "first", "reset")))
+    return Declared(value, Declaration("per rank", merge=merge))

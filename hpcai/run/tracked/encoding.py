@@ -1,0 +1,119 @@
+"""Trees as JSON, without their arrays' values. Nothing in it names code, so reading a checkpoint runs none."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.run.tracked import arrays
+from hpcai.run.tracked.kinds import KINDS
+from hpcai.run.tracked.tree import ARRAY, PLAIN, StateNode, path_of
+
+SHARED = "state.shared"
+"""The checkpoint's array of bytes that all ranks have: arrays, and then the index."""
+
+PARTS = "state.parts"
+"""The checkpoint's array of bytes that single ranks have: sharded arrays, and the records of per-rank state."""
+
+RECORD = "record"
+"""Stands for the record of a rank, in an ArrayAddress."""
+
+RECORD_FIELDS = 3
+"""A rank's row in a table of records has three int64: where its record starts, where its JSON starts, and where both stop."""
+
+MIN_JSON_BYTES = 256
+
+
+class ArrayAddress(NamedTuple):
+    """Where an array is stored.
+
+    area: SHARED or RECORD, where `at` counts from the first byte of its name or record; or PARTS, where the array has the axis
+        first along which it is cut.
+    shape: of the whole array.
+    """
+
+    area: str
+    at: int
+    dtype: str
+    shape: Sequence[int]
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes of the whole array."""
+        return math.prod(self.shape) * np.dtype(self.dtype).itemsize
+
+    def view(self, area: Array) -> Array:
+        """Return the array, given the bytes of its area."""
+        return np.ndarray(self.shape, self.dtype, area[self.at : self.at + self.nbytes].data)
+
+
+def encode(tree: StateNode, path: str, addresses: dict[str, ArrayAddress]) -> list[Any]:
+    """Return a tree as JSON values. addresses: of its arrays, by path."""
+    if tree.kind == ARRAY:
+        return [ARRAY, addresses[path], tree.traits]
+    members = [[_encode_plain(key), encode(member, path_of(path, key), addresses)] for key, member in tree.members.items()]
+    return [tree.kind, _encode_plain(tree.content), members]
+
+
+def decode(encoded: list[Any], content_at: Callable[[ArrayAddress], Any]) -> StateNode:
+    """Return the tree of `encode`, with content_at(address) for each array. Raises: ValueError, TypeError or LookupError."""
+    kind, content, rest = encoded
+    if kind == ARRAY:
+        if rest[0] not in arrays.LIBRARIES:
+            raise ValueError(f"an array of {rest[0]!r}")
+        address = ArrayAddress(*content)
+        _dtype(address.dtype)
+        return StateNode(ARRAY, content_at(address), traits=tuple(rest))
+    if kind != PLAIN and kind not in KINDS:
+        raise ValueError(f"a value of the kind {kind!r}")
+    return StateNode(kind, _decode_plain(content), {_decode_plain(key): decode(member, content_at) for key, member in rest})
+
+
+def json_bytes(value: Any) -> Array:
+    """Return JSON as bytes. Spaces pad it to a power of two, so that most checkpoints reuse the memory of the one before."""
+    text = json.dumps(value, separators=(",", ":")).encode()
+    return np.frombuffer(text.ljust(max(MIN_JSON_BYTES, 1 << (len(text) - 1).bit_length())), np.int8)
+
+
+def _dtype(name: str) -> np.dtype:
+    dtype = np.dtype(name)
+    if dtype.hasobject:
+        raise ValueError(f"an array of {dtype}")
+    return dtype
+
+
+def _encode_plain(value: Any) -> Any:
+    if isinstance(value, np.generic):
+        array = np.asarray(value)
+        return {"numpy": [arrays.dtype_name(array.dtype), array.tobytes().hex()]}
+    if isinstance(value, list):
+        return [_encode_plain(member) for member in value]
+    if isinstance(value, tuple):
+        return {"tuple": [_encode_plain(member) for member in value]}
+    if isinstance(value, complex):
+        return {"complex": [value.real, value.imag]}
+    if isinstance(value, bytes):
+        return {"bytes": [value.hex()]}
+    return value
+
+
+_DECODERS: dict[str, Callable[..., Any]] = {
+    "numpy": lambda dtype, digits: np.frombuffer(bytes.fromhex(digits), _dtype(dtype))[0],
+    "tuple": lambda *members: tuple(map(_decode_plain, members)),
+    "complex": complex,
+    "bytes": bytes.fromhex,
+}
+
+
+def _decode_plain(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_decode_plain(member) for member in value]
+    if isinstance(value, dict):
+        ((tag, fields),) = value.items()
+        return _DECODERS[tag](*fields)
+    return value

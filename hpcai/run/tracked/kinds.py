@@ -1,0 +1,337 @@
+"""The kinds of values that a run can track: how each is taken apart into a tree, and put together again."""
+
+from __future__ import annotations
+
+import collections
+import copy
+import dataclasses
+import functools
+import sys
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.nests import MAX_DEPTH, KeyPath, spelled
+from hpcai.core.text import one_line
+from hpcai.data.loading.loader import Loader
+from hpcai.errors import UsageError
+from hpcai.run.tracked import arrays
+from hpcai.run.tracked.declarations import Declared
+from hpcai.run.tracked.generators import GENERATORS, GeneratorType, NewSeed
+from hpcai.run.tracked.tree import ARRAY, NO_MEMBERS, PLAIN, StateNode
+
+Members = Mapping[Hashable, Any]
+Parts = tuple[Any, Members]
+"""A value's content, and its members by key."""
+
+_PLAIN_TYPES = frozenset({type(None), bool, int, float, complex, str, bytes})
+_DICT_TYPES: dict[str, type] = {"OrderedDict": collections.OrderedDict, "Counter": collections.Counter}
+
+KEY = "key"
+LOADER = "loader"
+OBJECT = "object"
+
+
+class StateKind(NamedTuple):
+    """A kind of value that has members.
+
+    matches(cls): whether values of a class have this kind.
+    split(value): its parts. Raises: TypeError, with the reason, if it cannot be saved.
+    join(source, content, members): the value with these parts: `source` itself if that can be changed. None: there is none.
+    needs_source: whether only the program can make such a value.
+    exports: whether the members are a copy of the value's state, which is loaded as a whole.
+    is_random: whether its content may be a NewSeed.
+    """
+
+    matches: Callable[[type], bool]
+    split: Callable[[Any], Parts]
+    join: Callable[[Any, Any, Members], Any]
+    needs_source: bool = False
+    exports: bool = False
+    is_random: bool = False
+
+
+@functools.lru_cache(256)
+def _is_plain_type(cls: type) -> bool:
+    return cls in _PLAIN_TYPES or (issubclass(cls, np.generic) and cls is not np.void)
+
+
+def _require_key(key: Any) -> None:
+    if type(key) is tuple:
+        for part in key:
+            _require_key(part)
+    elif type(key) not in _PLAIN_TYPES and not isinstance(key, np.generic):
+        raise TypeError(f"a key of type {type(key).__name__}; use texts, numbers or tuples of them")
+
+
+def _split_dict(value: dict[Hashable, Any]) -> Parts:
+    if not _PLAIN_TYPES.issuperset(map(type, value)):
+        for key in value:
+            _require_key(key)
+    return None, value
+
+
+def _join_dict(source: Any, content: None, members: Members) -> Any:
+    if source is None:
+        return dict(members)
+    source.clear()
+    for key, member in members.items():  # a Counter's `update` would add
+        source[key] = member
+    return source
+
+
+def _dict_kind(cls: type) -> StateKind:
+    def join(source: Any, content: None, members: Members) -> Any:
+        return _join_dict(cls() if source is None else source, content, members)
+
+    return StateKind(lambda other: issubclass(other, cls), _split_dict, join)
+
+
+def _split_sequence(value: Iterable[Any]) -> Parts:
+    items = list(value)
+    if all(map(_is_plain_type, set(map(type, items)))):  # a long list of losses stays one node
+        return items, NO_MEMBERS
+    return None, dict(enumerate(items))
+
+
+def _items(content: list[Any] | None, members: Members) -> list[Any]:
+    return [members[index] for index in range(len(members))] if content is None else list(content)
+
+
+def _join_sequence(cls: type, source: Any, content: list[Any] | None, members: Members) -> Any:
+    if source is None:
+        return cls(_items(content, members))
+    source.clear()
+    source.extend(_items(content, members))
+    return source
+
+
+def _join_tuple(source: Any, content: list[Any] | None, members: Members) -> Any:
+    return (tuple if source is None else type(source))(_items(content, members))
+
+
+def _split_deque(value: collections.deque[Any]) -> Parts:
+    return value.maxlen, {"items": list(value)}
+
+
+def _join_deque(source: Any, maxlen: int | None, members: Members) -> Any:
+    return _join_sequence(functools.partial(collections.deque, maxlen=maxlen), source, members["items"], {})  # type: ignore[arg-type]
+
+
+def _split_set(value: set[Any]) -> Parts:
+    for member in value:
+        _require_key(member)
+    return sorted(value, key=repr), NO_MEMBERS
+
+
+def _join_set(source: Any, content: list[Any], members: Members) -> Any:
+    if source is None:
+        return set(content)
+    source.clear()
+    source.update(content)
+    return source
+
+
+@functools.cache
+def _named_tuple(fields: tuple[str, ...]) -> Any:
+    return collections.namedtuple("Restored", fields, rename=True)  # type: ignore[misc]
+
+
+def _join_named_tuple(source: Any, content: None, members: Members) -> Any:
+    if source is None or set(source._fields) != members.keys():
+        return _named_tuple(tuple(members))(*members.values())
+    return source._make(members[field] for field in source._fields)
+
+
+def _split_dataclass(value: Any) -> Parts:
+    return None, {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+
+
+def _join_dataclass(source: Any, content: None, members: Members) -> Any:
+    target = copy.copy(source) if source.__dataclass_params__.frozen else source
+    for field, member in members.items():
+        object.__setattr__(target, str(field), member)
+    return target
+
+
+def _is_pytree(cls: type) -> bool:
+    return "jax" in sys.modules and bool(sys.modules["jax"].tree_util.is_tree_node(cls))
+
+
+def _children(pytree: Any) -> tuple[dict[Hashable, Any], Any]:
+    """Return the children of a registered node of JAX by name, and its definition."""
+    tree_util = sys.modules["jax"].tree_util
+    children, definition = tree_util.tree_flatten_with_path(pytree, is_leaf=lambda node: node is not pytree)
+    return {tree_util.keystr(path).lstrip("."): child for path, child in children}, definition
+
+
+def _split_pytree(value: Any) -> Parts:
+    children, _ = _children(value)
+    return ", ".join(sorted(map(str, children))), children
+
+
+def _join_pytree(source: Any, content: str, members: Members) -> Any:
+    children, definition = _children(source)
+    return definition.unflatten(members[key] for key in children)
+
+
+def _split_key(key: Any) -> Parts:
+    arrays.require_present(key)
+    random = sys.modules["jax"].random
+    return str(random.key_impl(key)), {"data": random.key_data(key)}
+
+
+def _join_key(source: Any, content: str | NewSeed, members: Members) -> Any:
+    random = sys.modules["jax"].random
+    data = members["data"]
+    if isinstance(content, NewSeed):
+        data = np.random.SeedSequence(content.seed).generate_state(data.size).reshape(data.shape)
+        return random.wrap_key_data(data, impl=None if source is None else random.key_impl(source))
+    return random.wrap_key_data(data, impl=content)
+
+
+def _generator_kind(generator: GeneratorType) -> StateKind:
+    def join(source: Any, content: str | NewSeed, members: Members) -> Any:
+        if isinstance(content, NewSeed):
+            generator.seed(source, content.seed)
+        else:
+            generator.set_state(source, members["state"])
+        return source
+
+    return StateKind(
+        lambda cls: arrays.is_of(cls, generator.module, generator.name),
+        lambda value: (generator.algorithm(value), {"state": generator.get_state(value)}),
+        join,
+        needs_source=True,
+        exports=True,
+        is_random=True,
+    )
+
+
+def _join_loader(source: Loader, content: None, members: Members) -> Loader:
+    source.go_to(source.position_in(members))  # type: ignore[arg-type]
+    return source
+
+
+def _has_state_dict(cls: type) -> bool:
+    return hasattr(cls, "state_dict") and hasattr(cls, "load_state_dict")
+
+
+def _split_object(value: Any) -> Parts:
+    if hasattr(value, "owed") and hasattr(value, "remember"):
+        raise TypeError("a GradientReducer inside of other state; track it under a name of its own, as it is")
+    return None, {"state_dict": value.state_dict()}
+
+
+def _join_object(source: Any, content: None, members: Members) -> Any:
+    source.load_state_dict(members["state_dict"])
+    if arrays.is_of(type(source), "torch.nn", "Module") or arrays.is_of(type(source), "torch.optim", "Optimizer"):
+        source.zero_grad(set_to_none=False)  # a step that is made again must not add to the gradients of its first attempt
+    return source
+
+
+def _subclass_of(base: type) -> Callable[[type], bool]:
+    return lambda cls: issubclass(cls, base)
+
+
+KINDS: dict[str, StateKind] = {
+    KEY: StateKind(lambda cls: cls.__name__ == "PRNGKeyArray", _split_key, _join_key, exports=True, is_random=True),
+    LOADER: StateKind(_subclass_of(Loader), lambda value: (None, value.state()), _join_loader, needs_source=True, exports=True),
+    **{f"{generator.module}.{generator.name}": _generator_kind(generator) for generator in GENERATORS},
+    OBJECT: StateKind(_has_state_dict, _split_object, _join_object, needs_source=True, exports=True),
+    **{name: _dict_kind(cls) for name, cls in _DICT_TYPES.items()},
+    "dict": _dict_kind(dict),
+    "namedtuple": StateKind(
+        lambda cls: issubclass(cls, tuple) and hasattr(cls, "_fields"), lambda value: (None, value._asdict()), _join_named_tuple
+    ),
+    "tuple": StateKind(_subclass_of(tuple), _split_sequence, _join_tuple),
+    "list": StateKind(_subclass_of(list), _split_sequence, functools.partial(_join_sequence, list)),
+    "deque": StateKind(_subclass_of(collections.deque), _split_deque, _join_deque),
+    "set": StateKind(_subclass_of(set), _split_set, _join_set),
+    "pytree": StateKind(_is_pytree, _split_pytree, _join_pytree, needs_source=True),
+    "dataclass": StateKind(dataclasses.is_dataclass, _split_dataclass, _join_dataclass, needs_source=True),
+}
+"""A value has the first kind that matches. Checkpoints hold these names."""
+
+DICTS = frozenset({"dict", *_DICT_TYPES})
+
+
+@functools.lru_cache(1024)
+def _kind_of(cls: type) -> str:
+    """Return the kind of a class's values. Raises: TypeError if they have none."""
+    if _is_plain_type(cls):
+        return PLAIN
+    if cls is Declared:
+        raise TypeError("hpcai.sharded or hpcai.per_rank inside of other state; track it under a name of its own")
+    if not KINDS[KEY].matches(cls) and arrays.library_of(cls) is not None:
+        return ARRAY
+    for name, kind in KINDS.items():
+        if kind.matches(cls):
+            return name
+    raise TypeError(
+        f"a value of type {cls.__name__}; track arrays, numbers, texts, nests of these, or objects with state_dict and "
+        "load_state_dict"
+    )
+
+
+def describe(value: Any, name: str, keys: KeyPath = ()) -> StateNode:
+    """Return the tree of a value, which shares its arrays. Raises: UsageError, which names the member that cannot be saved."""
+    if len(keys) > MAX_DEPTH:
+        raise UsageError(f"{name}: expected at most {MAX_DEPTH} levels of state, got more; does it contain itself?")
+    cls: type = type(value)
+    try:
+        kind = _kind_of(cls)
+        if kind == PLAIN:
+            return StateNode(PLAIN, value)
+        if kind == ARRAY:
+            library = arrays.library_of(cls)
+            assert library is not None
+            return StateNode(ARRAY, value, NO_MEMBERS, value, (library.module, *library.traits(value)))
+        content, members = KINDS[kind].split(value)
+    except (TypeError, NotImplementedError) as error:
+        raise UsageError(f"{spelled(name, keys)}: expected state that can be saved, got {one_line(error)}") from None
+    return StateNode(kind, content, {key: describe(member, name, (*keys, key)) for key, member in members.items()}, value)
+
+
+def restore(own: StateNode | None, saved: StateNode, in_place: bool = True) -> Any:
+    """Return the value of a saved tree, in the program's objects as far as they can be changed.
+
+    own: the program's tree at this path; None if it has nothing there.
+    in_place: False within what an object exports, which may share containers and arrays with the object.
+    """
+    if saved.kind == PLAIN:
+        return saved.content
+    if saved.kind == ARRAY:
+        return _restore_array(own if own is not None and own.kind == ARRAY else None, saved, in_place)
+    kind = KINDS[saved.kind]
+    own_members = NO_MEMBERS if own is None else own.members
+    keys = list(saved.members)
+    if saved.kind != "OrderedDict" or not in_place:
+        keys = _in_own_order(own_members, keys)
+    members = {key: restore(own_members.get(key), saved.members[key], in_place and not kind.exports) for key in keys}
+    return kind.join(_source_for(own, saved, in_place), saved.content, members)
+
+
+def _in_own_order(own_members: Members, keys: list[Hashable]) -> list[Hashable]:
+    """Return the saved keys; in the program's order if it has the same, since it may pair two dicts by their order."""
+    return list(own_members) if own_members.keys() == set(keys) else keys
+
+
+def _source_for(own: StateNode | None, saved: StateNode, in_place: bool) -> Any:
+    """Return the object that takes the saved members; None if a new one must be made."""
+    if own is None or not (own.kind == saved.kind or {own.kind, saved.kind} <= DICTS):
+        return None
+    if in_place or KINDS[saved.kind].exports:
+        return own.source
+    return copy.copy(own.source)  # keeps a defaultdict's factory, and the attributes of PyTorch's state dicts
+
+
+def _restore_array(own: StateNode | None, saved: StateNode, in_place: bool) -> Any:
+    values = arrays.host(saved.content)
+    if own is None:
+        return arrays.LIBRARIES[saved.traits[0]].make(values, saved.traits, None)
+    library = arrays.LIBRARIES[own.traits[0]]
+    if in_place and arrays.form(own.source) == arrays.form(values) and library.write(own.source, values):
+        return own.source
+    return library.make(values, saved.traits, own.source)

@@ -1,0 +1,208 @@
+"""Reads a checkpoint of tracked state, each byte once.
+
+The ranks read and check all of it when the first name is tracked, and hold it in portions until the steps begin. So a damaged
+checkpoint is skipped before anything is restored, however many calls of `track` follow. These get their bytes by messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.checkpoint.assembly import MIN_PORTION_BYTES
+from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader
+from hpcai.comm.algorithms.schedule import ceil_div
+from hpcai.core.text import in_bytes, one_line
+from hpcai.core.xp import Array
+from hpcai.errors import CheckpointError
+from hpcai.run.tracked import encoding
+from hpcai.run.tracked.encoding import PARTS, RECORD, RECORD_FIELDS, SHARED, ArrayAddress
+from hpcai.run.tracked.group import StateRanks
+from hpcai.run.tracked.tree import StateNode
+
+ByteRange = tuple[int, int]
+
+
+class DealtBytes:
+    """An array of a checkpoint in equal portions, each on one rank. Making it is not collective, and raises BrokenCheckpoint."""
+
+    def __init__(self, reader: CheckpointReader, array: str, ranks: StateRanks):
+        spans = reader.spans(array, 0)
+        self.nbytes = max((span.stop for _, span in spans), default=0)
+        self._ranks = ranks
+        self._holders = min(ranks.size, max(1, len(spans), self.nbytes // MIN_PORTION_BYTES))
+        self._portion = max(1, ceil_div(self.nbytes, self._holders))
+        number = ceil_div(ranks.rank * self._holders, ranks.size)
+        self._start = min(number * self._portion, self.nbytes)
+        length = min(self._portion, self.nbytes - self._start) if self._holder(number) == ranks.rank else 0
+        try:
+            self._held = np.empty(length, np.int8)
+        except MemoryError:
+            raise CheckpointError(f"expected {in_bytes(length)} of memory on each rank for {reader.path}; take more") from None
+        if length:
+            reader.read_into(self._held, array, 0, [slice(self._start, self._start + length)], offset=self._start)
+
+    def broadcast(self, start: int, stop: int) -> Array:
+        """Return the same bytes on all ranks. Collective."""
+        content = np.empty(stop - start, np.int8)
+        for holder, begin, end in self._pieces(start, stop):
+            piece = content[begin - start : end - start]
+            if holder == self._ranks.rank:
+                piece[:] = self._own(begin, end)
+            self._ranks.comm.broadcast(piece, holder)
+        return content
+
+    def fetch(self, ranges: Sequence[ByteRange]) -> list[Array]:
+        """Return the bytes of these ranges, which differ between the ranks. Collective."""
+        rank = self._ranks.rank
+        contents = [np.empty(stop - start, np.int8) for start, stop in ranges]
+        wanted: dict[int, list[ByteRange]] = defaultdict(list)
+        targets: dict[int, list[Array]] = defaultdict(list)
+        for (start, stop), content in zip(ranges, contents, strict=True):
+            for holder, begin, end in self._pieces(start, stop):
+                if holder == rank:
+                    content[begin - start : end - start] = self._own(begin, end)
+                else:
+                    wanted[holder].append((begin, end))
+                    targets[holder].append(content[begin - start : end - start])
+        if self._ranks.size == 1:
+            return contents
+        requests = self._ranks.alltoall({holder: np.array(pieces, np.int64).tobytes() for holder, pieces in wanted.items()})
+        answers = self._ranks.alltoall({asker: self._answer(request) for asker, request in requests.items()})
+        for holder, answer in answers.items():
+            at = 0
+            for target in targets[holder]:
+                target[:] = answer[at : at + target.size].view(np.int8)
+                at += target.size
+        return contents
+
+    def _answer(self, request: Array) -> bytes:
+        return b"".join(self._own(begin, end).data for begin, end in request.view(np.int64).reshape(-1, 2).tolist())
+
+    def _holder(self, portion: int) -> int:
+        """Return the rank that holds a portion. The holders are spread over all ranks, and so over their nodes."""
+        return portion * self._ranks.size // self._holders
+
+    def _own(self, start: int, stop: int) -> Array:
+        return self._held[start - self._start : stop - self._start]
+
+    def _pieces(self, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
+        """Yield holder, start and stop of the pieces of a range."""
+        while start < stop:
+            portion = start // self._portion
+            end = min(stop, (portion + 1) * self._portion)
+            yield self._holder(portion), start, end
+            start = end
+
+
+class SavedTree(NamedTuple):
+    """A name's tree in a checkpoint, or a rank's. beginnings: see structure.py. common: the arrays that are stored once."""
+
+    tree: StateNode
+    beginnings: list[str]
+    common: Sequence[Array] = ()
+
+
+class SavedState:
+    """A checkpoint in the memory of the ranks. All methods are collective, and raise on all ranks.
+
+    ranks: the number of ranks that wrote it.
+    index: for each name, its "spread", its "axis", and where it is stored.
+    """
+
+    def __init__(self, reader: CheckpointReader, ranks: StateRanks):
+        """Read and check the whole checkpoint. Raises: BrokenCheckpoint; CheckpointError for one of another kind."""
+        reader.require_kind("state")
+        self.path = reader.path
+        self.step = reader.step
+        self.ranks: int = reader.meta["state"]["ranks"]
+        self._group = ranks
+        self._shared, self._parts = ranks.comm.on_all(
+            lambda: (DealtBytes(reader, SHARED, ranks), DealtBytes(reader, PARTS, ranks)), slow=True
+        )
+        text = self._shared.broadcast(reader.meta["state"]["index"], self._shared.nbytes)
+        with self._decoding():
+            self.index: dict[str, dict[str, Any]] = json.loads(text.tobytes())
+            for entry in self.index.values():
+                _require_within(self._shared, *entry["shared"])
+                if not {"spread", "axis"} <= entry.keys():
+                    raise ValueError("a name without its declaration")
+
+    def tree(self, name: str) -> SavedTree:
+        """Return replicated or sharded state. A sharded array is its ArrayAddress."""
+        entry = self.index[name]
+        shared = self._shared.broadcast(*entry["shared"])
+
+        def content_at(address: ArrayAddress) -> Any:
+            if address.area != PARTS:
+                return address.view(shared)
+            _require_within(self._parts, address.at, address.at + address.nbytes)
+            return address
+
+        with self._decoding():
+            return SavedTree(encoding.decode(entry["tree"], content_at), entry["beginnings"])
+
+    def parts(self, ranges: Sequence[ByteRange]) -> list[Array]:
+        """Return bytes of sharded arrays."""
+        return self._parts.fetch(ranges)
+
+    def records(self, name: str) -> tuple[SavedTree, list[SavedTree]]:
+        """Return per-rank state: that of the former rank 0 (on as many ranks, this rank's), and those of the former ranks
+        rank, rank + size, and so on.
+        """
+        entry = self.index[name]
+        group = self._group
+        shared = self._shared.broadcast(*entry["shared"])
+        row_bytes = RECORD_FIELDS * 8
+        with self._decoding():
+            table = entry["table"]
+            _require_within(self._parts, table, table + self.ranks * row_bytes)
+        starts = [table + rank * row_bytes for rank in range(group.rank, self.ranks, group.size)]
+        rows = [row.view(np.int64).tolist() for row in self._parts.fetch([(start, start + row_bytes) for start in starts])]
+
+        def check_rows() -> None:
+            with self._decoding():
+                for start, _, stop in rows:
+                    _require_within(self._parts, start, stop)
+
+        group.on_all(check_rows)
+        contents = self._parts.fetch([(start, stop) for start, _, stop in rows])
+        own = group.on_all(lambda: [self._record(*pair, shared) for pair in zip(rows, contents, strict=True)])
+        if self.ranks == group.size:
+            return own[0], own
+        row = group.broadcast_object(rows[0] if rows else None)
+        assert row is not None
+        return self._record(row, self._parts.broadcast(row[0], row[2]), shared), own
+
+    def _record(self, row: list[int], content: Array, shared: Array) -> SavedTree:
+        common = []
+
+        def content_at(address: ArrayAddress) -> Array:
+            if address.area == RECORD:
+                return address.view(content)
+            common.append(address.view(shared))
+            return common[-1]
+
+        start, text_start, _ = row
+        with self._decoding():
+            fields = json.loads(content[text_start - start :].tobytes())
+            return SavedTree(encoding.decode(fields["tree"], content_at), fields["beginnings"], common)
+
+    @contextlib.contextmanager
+    def _decoding(self) -> Iterator[None]:
+        try:
+            yield
+        except (ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
+            raise BrokenCheckpoint(
+                f"checkpoint {self.path} is corrupt or of a newer version: its index cannot be read ({one_line(error)})"
+            ) from None
+
+
+def _require_within(dealt: DealtBytes, start: int, stop: int) -> None:
+    if not 0 <= start <= stop <= dealt.nbytes:
+        raise ValueError(f"bytes {start:,} to {stop:,} of {dealt.nbytes:,}")

@@ -1,0 +1,109 @@
+"""The copy of the tracked state to which the survivors of a failure return."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from hpcai.comm import votes
+from hpcai.core import log
+from hpcai.data.loading.loader import Loader
+from hpcai.errors import CheckpointError, DataError, RanksLost
+from hpcai.run.tracked import arrays, kinds, merging
+from hpcai.run.tracked.declarations import Declaration
+from hpcai.run.tracked.group import StateRanks
+from hpcai.run.tracked.tree import ARRAY, StateNode, digests, nodes, with_arrays
+
+_RESUME = "start the job again to resume from its last checkpoint"
+
+
+class StateCopy:
+    """The tracked values at the start of a step, with the objects that held them. size: the number of ranks then."""
+
+    def __init__(self, values: Mapping[str, Any], declarations: Mapping[str, Declaration], size: int, before: StateCopy | None):
+        """Copy the values, into the arrays of the copy `before` where they fit. Not collective."""
+        self.size = size
+        self._declarations = declarations
+        self._trees: dict[str, StateNode] = {}
+        self._reducers: dict[str, Any] = {}
+        self._loaders: list[Loader] | None = None
+        self._unbound = ""
+        for name, value in values.items():
+            if declarations[name].spread == "a reducer":
+                value.remember()
+                self._reducers[name] = value
+            else:
+                self._trees[name] = _copied(kinds.describe(value, name), before and before._trees.get(name))
+
+    def restore(self, ranks: StateRanks) -> dict[str, Any]:
+        """Return the values, restored and bound to these ranks. Collective. The copy stays as it is.
+
+        Raises: RanksLost, on all ranks.
+        """
+        if self._loaders is None:  # before they are bound to other ranks
+            self._loaders = self._find_loaders()
+        if unbound := votes.first(ranks.comm, self._unbound):
+            raise RanksLost(f"{unbound} cannot go on with other ranks; track an hpcai.data.loader of the run's ranks; {_RESUME}")
+        try:
+            trees = {name: self._for_survivors(name, ranks) for name in sorted(self._trees)}
+            ranks.on_all(lambda: [loader.rebind(ranks.comm) for loader in self._loaders or ()])
+        except (CheckpointError, DataError) as error:
+            raise RanksLost(f"the ranks that are left cannot go on: {error}") from None
+        for reducer in self._reducers.values():
+            reducer.recover(ranks.comm)
+        return self._reducers | {name: kinds.restore(self._trees[name], tree) for name, tree in trees.items()}
+
+    def _find_loaders(self) -> list[Loader]:
+        """Return the loaders that all ranks share, and note one that cannot be bound to other ranks."""
+        found = []
+        for name, tree in self._trees.items():
+            for path, node in nodes(tree, name):
+                loader = node.source if node.kind == kinds.LOADER else None
+                if node.kind == kinds.OBJECT:
+                    loader = _loader_within(node.source)
+                    if loader is None and arrays.is_of(type(node.source), "torch.utils.data", "DataLoader"):
+                        self._unbound = path
+                if loader is not None and loader.feed.ranks.size == self.size:
+                    found.append(loader)
+                elif loader is not None and loader.feed.ranks.size > 1:
+                    self._unbound = path
+        return found
+
+    def _for_survivors(self, name: str, ranks: StateRanks) -> StateNode:
+        tree = self._trees[name]
+        spread, _, rule = self._declarations[name]
+        if spread == "replicated" or ranks.size == self.size or rule == "reset":
+            return tree
+        if spread == "sharded":
+            raise RanksLost(f"the ranks that failed had the only copy of their part of {name}; {_RESUME}")
+        if rule is None:
+            if not votes.all_true(ranks.comm, merging.is_only_random(tree)):
+                raise RanksLost(f"the ranks that failed had their own {name}, and hpcai.per_rank got no merge; {_RESUME}")
+            return tree
+        if rule == "sum":
+            if ranks.rank == 0:
+                log.warn(f"the sum of {name} over the ranks lacks the values of the ranks that failed")
+            return tree
+        if rule == "first":
+            return merging.of_first(ranks, tree)
+        on_host = with_arrays(tree, name, lambda _, x: arrays.host(x))
+        return merging.reduced(ranks, rule, [on_host], on_host, name, ranks.common(digests(on_host, name)))
+
+
+def _loader_within(value: Any) -> Loader | None:
+    """Return the loader of an object that wraps one, as the data sets and loaders of hpcai.torch.data do."""
+    for holder in (value, getattr(value, "dataset", None)):
+        if isinstance(loader := getattr(holder, "loader", None), Loader):
+            return loader
+    return None
+
+
+def _copied(node: StateNode, spare: StateNode | None) -> StateNode:
+    if node.kind == ARRAY:
+        copy = arrays.copied(node.content, spare.content if spare is not None and spare.kind == ARRAY else None)
+        return StateNode(ARRAY, copy, node.members, node.source, node.traits)
+    if not node.members:
+        return node
+    spares = {} if spare is None else spare.members
+    members = {key: _copied(member, spares.get(key)) for key, member in node.members.items()}
+    return StateNode(node.kind, node.content, members, node.source)

@@ -1,0 +1,100 @@
+"""A tracked value as a tree of plain values and arrays, in which members meet by their keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from hpcai.checkpoint.shards import checksum
+from hpcai.run.tracked import arrays
+
+ARRAY = "array"
+PLAIN = "plain"
+"""The two kinds of leaves. kinds.py has all others."""
+
+NO_MEMBERS: Mapping[Hashable, StateNode] = MappingProxyType({})
+
+
+class StateNode(NamedTuple):
+    """A value, or a member of one.
+
+    content: an array of any library; a plain value; or a list of these, for a container that has nothing else.
+    source: the program's object; None in a tree from a checkpoint.
+    traits: of an array: its library's name, and then ArrayLibrary.traits.
+    """
+
+    kind: str
+    content: Any = None
+    members: Mapping[Hashable, StateNode] = NO_MEMBERS
+    source: Any = None
+    traits: tuple[str, ...] = ()
+
+
+def path_of(parent: str, key: Hashable) -> str:
+    """Return a member's path, as in params['w'][0]."""
+    return f"{parent}[{key!r}]"
+
+
+def nodes(tree: StateNode, path: str) -> Iterator[tuple[str, StateNode]]:
+    """Yield a tree's nodes with their paths, parents first."""
+    yield path, tree
+    for key, member in tree.members.items():
+        yield from nodes(member, path_of(path, key))
+
+
+def array_leaves(tree: StateNode, path: str) -> dict[str, Any]:
+    """Return a tree's arrays by path, sorted, so that the order of a rank's dicts does not count."""
+    found = {at: node.content for at, node in nodes(tree, path) if node.kind == ARRAY}
+    return {at: found[at] for at in sorted(found)}
+
+
+def with_arrays(tree: StateNode, path: str, change: Callable[[str, Any], Any]) -> StateNode:
+    """Return a tree with change(path, array) in place of each array."""
+    if tree.kind == ARRAY:
+        return tree._replace(content=change(path, tree.content))
+    if not tree.members:
+        return tree
+    return tree._replace(members={key: with_arrays(member, path_of(path, key), change) for key, member in tree.members.items()})
+
+
+def is_cut(array: Any, axis: int | None) -> bool:
+    """Return whether an array is a rank's part. axis: of sharded state, else None."""
+    return axis is not None and len(array.shape) > 0
+
+
+def array_form(array: Any, axis: int | None = None) -> str:
+    """Return an array's dtype and shape in words, without the length of the axis along which it is cut.
+
+    >>> import numpy as np
+    >>> array_form(np.zeros((2, 3)), axis=0)
+    'float64 (*, 3)'
+    """
+    dtype, shape = arrays.form(array)
+    lengths = [str(length) for length in shape]
+    if axis is not None and -len(shape) <= axis < len(shape):
+        lengths[axis] = "*"
+    return f"{arrays.dtype_name(dtype)} ({', '.join(lengths)})"
+
+
+def digest_of_text(text: str) -> str:
+    """Return the checksum of a text."""
+    return checksum(text.encode(errors="backslashreplace"))
+
+
+def digests(tree: StateNode, path: str, axis: int | None = None) -> dict[str, str]:
+    """Return a digest of each node by path. That of a rank's part of an array covers only what all parts have in common."""
+    found = {}
+    for at, node in nodes(tree, path):
+        if node.kind != ARRAY:
+            found[at] = digest_of_text(f"{node.kind} {node.content!r}")
+        elif is_cut(node.content, axis):
+            found[at] = array_form(node.content, axis)
+        else:
+            found[at] = f"{array_form(node.content)} {checksum(arrays.as_bytes(arrays.host(node.content)))}"
+    return found
+
+
+def digest_of_all(by_path: Mapping[str, str]) -> str:
+    """Return one digest of many, whatever their order."""
+    return digest_of_text(repr(sorted(by_path.items())))

@@ -1,0 +1,113 @@
+"""Lays out the tracked names in the two arrays of bytes of a checkpoint. docs/notes/checkpoints.md describes them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import numpy as np
+
+from hpcai.checkpoint.contents import FlatLayout, Manifest
+from hpcai.checkpoint.shards import ArrayRun
+from hpcai.core.xp import Array
+from hpcai.run.state import Capture
+from hpcai.run.tracked import arrays, encoding
+from hpcai.run.tracked.declarations import Declaration
+from hpcai.run.tracked.encoding import PARTS, RECORD, SHARED, ArrayAddress
+from hpcai.run.tracked.group import StateRanks
+from hpcai.run.tracked.tree import StateNode, array_leaves, is_cut
+
+
+class StateLayout:
+    """One checkpoint, to which all ranks add the same names in the same order. The trees have numpy's arrays."""
+
+    def __init__(self, ranks: StateRanks):
+        self._ranks = ranks
+        self._index: dict[str, dict[str, Any]] = {}
+        self._shared: list[Array] = []
+        self._shared_bytes = 0
+        self._parts: list[ArrayRun] = []
+        self._parts_bytes = 0
+
+    def add_tree(self, name: str, declaration: Declaration, tree: StateNode, beginnings: list[str]) -> None:
+        """Add replicated or sharded state. Collective. beginnings: see structure.py."""
+        leaves = array_leaves(tree, name)
+        cut = {path: x for path, x in leaves.items() if is_cut(x, declaration.axis)}
+        addresses = self._add_shared(name, declaration, {path: x for path, x in leaves.items() if path not in cut})
+        if declaration.axis is not None:
+            addresses |= self._add_cut(cut, declaration.axis)
+        if self._ranks.rank == 0:
+            self._index[name] |= {"tree": encoding.encode(tree, name, addresses), "beginnings": beginnings}
+
+    def add_records(
+        self, name: str, declaration: Declaration, tree: StateNode, beginnings: list[str], common: Collection[str]
+    ) -> None:
+        """Add state of which each rank has its own. Collective. common: the paths of what is equal on all ranks."""
+        leaves = array_leaves(tree, name)
+        addresses = self._add_shared(name, declaration, {path: x for path, x in leaves.items() if path in common})
+        own = {path: x for path, x in leaves.items() if path not in common}
+        addresses |= _in_a_row(RECORD, own)
+        text = encoding.json_bytes({"tree": encoding.encode(tree, name, addresses), "beginnings": beginnings})
+        array_bytes = sum(x.nbytes for x in own.values())
+        (before,), (total,) = self._ranks.offsets([array_bytes + text.nbytes])
+
+        at = start = self._parts_bytes + before
+        for piece in (*map(arrays.as_bytes, own.values()), text):
+            self._parts.append(ArrayRun(PARTS, at, piece))
+            at += piece.nbytes
+        self._parts_bytes += total
+
+        row = arrays.as_bytes(np.array([start, start + array_bytes, at], np.int64))
+        self._index[name]["table"] = self._parts_bytes
+        self._parts.append(ArrayRun(PARTS, self._parts_bytes + self._ranks.rank * row.nbytes, row))
+        self._parts_bytes += self._ranks.size * row.nbytes
+
+    def capture(self, step: int) -> Capture:
+        """Return this rank's runs: a chunk of the shared bytes, and its own parts. Rank 0 adds the index."""
+        chunk = self._ranks.comm.chunk(self._shared_bytes)
+        runs = []
+        at = 0
+        for x in self._shared:
+            start = max(chunk.start, at)
+            stop = min(chunk.stop, at + x.nbytes)
+            if start < stop:
+                runs.append(ArrayRun(SHARED, start, arrays.as_bytes(x)[start - at : stop - at]))
+            at += x.nbytes
+        if self._ranks.rank == 0:
+            runs.append(ArrayRun(SHARED, at, encoding.json_bytes(self._index)))
+        meta = {
+            "identity": {"model": "state", "dtype": "int8", "parameters": []},
+            "state": {"ranks": self._ranks.size, "index": at},
+        }
+        return Capture(Manifest("state", step, meta, [FlatLayout(0, ())]), runs + self._parts)
+
+    def _add_shared(self, name: str, declaration: Declaration, leaves: Mapping[str, Array]) -> dict[str, ArrayAddress]:
+        start = self._shared_bytes
+        self._shared += leaves.values()
+        self._shared_bytes += sum(x.nbytes for x in leaves.values())
+        self._index[name] = {"spread": declaration.spread, "axis": declaration.axis, "shared": [start, self._shared_bytes]}
+        return _in_a_row(SHARED, leaves)
+
+    def _add_cut(self, leaves: Mapping[str, Array], axis: int) -> dict[str, ArrayAddress]:
+        starts, totals = self._ranks.offsets([x.shape[axis] for x in leaves.values()])
+        addresses = {}
+        for (path, x), start, total in zip(leaves.items(), starts, totals, strict=True):
+            rows = np.moveaxis(x, axis, 0)
+            row_bytes = math.prod(rows.shape[1:]) * x.itemsize
+            shape = list(x.shape)
+            shape[axis] = total
+            addresses[path] = ArrayAddress(PARTS, self._parts_bytes, arrays.dtype_name(x.dtype), shape)
+            self._parts.append(ArrayRun(PARTS, self._parts_bytes + start * row_bytes, arrays.as_bytes(rows)))
+            self._parts_bytes += total * row_bytes
+        return addresses
+
+
+def _in_a_row(area: str, leaves: Mapping[str, Array]) -> dict[str, ArrayAddress]:
+    """Return the addresses of arrays that follow each other from the start of an area."""
+    addresses = {}
+    at = 0
+    for path, x in leaves.items():
+        addresses[path] = ArrayAddress(area, at, arrays.dtype_name(x.dtype), x.shape)
+        at += x.nbytes
+    return addresses
