@@ -161,7 +161,7 @@ oracle-test: $(VENV)/dev-$(MPI)  ## tests that compare with PyTorch, transformer
 	pip install -q torch==2.13.0 transformers scikit-learn jax librosa opacus peft langchain-openai
 	pip install -q --no-deps byzfl==0.0.11
 	pytest -n 2 $$(grep -rlE --include=*.py 'importorskip\((library|"(torch|transformers|sklearn|tokenizers|librosa))' tests | grep -vE 'tests/torch/|test_shared_jobs')
-	HPCAI_SHARE=1 pytest tests/test_pages.py -k jax
+	HPCAI_SHARE=1 pytest -n 2 tests/test_pages.py tests/run/test_examples.py -k 'jax or (example_is_preempted and torch)'
 
 torch-suite: $(VENV)/dev-$(MPI)  ## PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch)
 	pip install -q torch==2.13.0 expecttest
@@ -209,6 +209,7 @@ torture: $(VENV)/dev-$(MPI)  ## 1,000 ranks killed in runs, 1,000 within collect
 	$(if $(filter openmpi,$(MPI)),HPCAI_TORTURE=1000 pytest tests/comm/test_killed.py --timeout 7200)
 	HPCAI_TORTURE=1000 pytest tests/comm/transport/shared_memory/test_node_failures.py -k histories
 	HPCAI_TORTURE=1000 pytest tests/checkpoint/test_format.py -k kill --timeout 1800
+	HPCAI_TORTURE=200 pytest -n $(JOBS) tests/run/test_histories.py
 
 serve-torture: $(VENV)/dev-$(MPI)  ## servers: 100 ranks killed, 100 frozen, 1,000 clients that hang up, ten minutes of overload
 	python -m tests.serve.torture

@@ -28,6 +28,9 @@ RUN = {
 }
 """Each example's arguments, and a part of its last line of output."""
 
+RUN_ELSEWHERE = ("numba_cuda_codec", "own_loop_numpy", "own_loop_torch", "own_loop_jax")
+"""tests/compress/test_numba_cuda.py and tests/run/test_examples.py run these."""
+
 
 README, *PAGES = [path for path in pages.pages() if pages.programs(path)] or [None]
 
@@ -70,7 +73,7 @@ def test_the_example_of_predictions_says_what_the_model_says(tmp_path, monkeypat
 
 def test_all_examples_are_run_and_short():
     names = {path.stem for path in EXAMPLES.glob("*.py")}
-    assert names == {*RUN, "predict", "numba_cuda_codec"}  # tests/compress/test_numba_cuda.py runs the last
+    assert names == {*RUN, "predict", *RUN_ELSEWHERE}
     for path in EXAMPLES.glob("*.py"):
         assert len(path.read_text().splitlines()) <= (90 if path.stem == "numba_cuda_codec" else 30), path.name
 

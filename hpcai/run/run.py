@@ -143,7 +143,8 @@ class Run:
                 raise UsageError("expected a new Run, got one that was entered before; a new Run resumes from its checkpoint")
             self._was_entered = True
             stack.callback(self.locks.close)
-            self._meet("with Run(...)", folder=self.folder, **self.settings.shared())
+            places = {} if self.folder is None else self.folder._asdict()
+            self._meet("with Run(...)", **places, **self.settings.shared())
             if self.folder is not None:
                 stack.enter_context(signals.recording(self.settings.signals))
                 self.locks.token = self.comm.on_root(self._lock, slow=True)
@@ -206,6 +207,8 @@ class Run:
         """
         with self._errors_of_all_ranks():
             self._begin_steps("steps", total)
+        if self._loop is not None:
+            self._loop.close()
         self._loop = self._steps_with_signals(total)
         return self._loop
 
@@ -301,6 +304,8 @@ class Run:
             self._is_advanced = False
             yield self.step
             if not self._is_advanced:
+                if monotonic() >= self._checkpoint_at:
+                    self.request_checkpoint()
                 self._complete_step(self._exchange.sum(self.comm))
                 self._conclude_own_step(end)
 
@@ -353,6 +358,7 @@ class Run:
         self.comm = comm
         self.step = step
         self.saved_step = 0  # all write a checkpoint that is due now, unless it exists
+        self._is_advanced = True
         self._is_concluded = False
         self._exchange = StepExchange(self.votes)
         if self.saver is not None:
@@ -407,11 +413,14 @@ class Run:
         """Check the call and the state, and open the run's files. Collective."""
         if self._stack is None:
             raise _outside(call)
+        self._meet(f"{call}({total})")
         if total is not None:
             require(total=(total, whole()))
-        if self._loop is not None:
-            self._loop.close()
-        self._meet(f"{call}({total})")
+        if not self._is_advanced:
+            raise UsageError(
+                f"{call} expected the steps before to have ended, got a call within a step, or after a break from step "
+                f"{self.step:,}; run.request_stop() ends a loop early"
+            )
         self.new_line = partial(ProgressLine, total, 0, unit="steps")
         self._is_concluded = False
         self._outcome = None
@@ -468,8 +477,6 @@ class Run:
         is_due = bool(sums[exchange.CHECKPOINT]) or (every is not None and self.step % every == 0)
         self.process_votes()
         self.conclude_step(is_due, self.step >= total or bool(sums[exchange.STOP]))
-        if monotonic() >= self._checkpoint_at:
-            self.request_checkpoint()
 
     def _schedule_checkpoint(self) -> None:
         minutes = self.settings.checkpoint_minutes
