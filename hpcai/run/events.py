@@ -61,10 +61,14 @@ class Events:
         if self.line is not None:
             self.line.print(text)
 
-    def warn(self, message: str) -> None:
-        """Log a warning, on rank 0."""
+    def erase_line(self) -> None:
+        """Erase the progress line, before other output. Its next update draws it again."""
         if self.line is not None:
             self.line.close()
+
+    def warn(self, message: str) -> None:
+        """Log a warning, on rank 0."""
+        self.erase_line()
         if self.is_open:
             log.warn(message)
 
@@ -81,8 +85,7 @@ class Events:
     def close(self) -> None:
         """Close the metrics file, the progress line and the sinks. May be called again."""
         self.close_metrics()
-        if self.line is not None:
-            self.line.close()
+        self.erase_line()
         self._sinks.close()
 
     @contextlib.contextmanager

@@ -155,6 +155,8 @@ def _launcher_pid() -> int:
 
 
 def _number(value: float) -> str:
+    if 100 <= abs(value) < 1e15 and value == int(value):
+        return f"{value:,.0f}"
     return f"{value:.4f}" if value == 0 or 1e-3 <= abs(value) < 1e6 else f"{value:.3e}"
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import re
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
@@ -248,6 +249,13 @@ class Run:
             raise _outside("log")
         self._exchange.log(values)
 
+    def print(self, text: str) -> None:
+        """Print a line on rank 0's stdout, without disturbing the progress line. Other ranks print nothing."""
+        if self.comm.rank == 0:
+            self.events.erase_line()
+            with unfailing("stdout"):
+                print(text, flush=True)
+
     def request_checkpoint(self) -> None:
         """Have a checkpoint written after this step. Any rank may call it."""
         self._exchange.request(exchange.CHECKPOINT)
@@ -274,6 +282,8 @@ class Run:
             of_total = "" if line.steps is None else f" of {line.steps:,}"
             line.print(f"continuing after step {self.step:,}{of_total}{remark}")
         about = {"step": self.step, "ranks": self.comm.size, "machine": machine(), "mpi": self.comm.transport.describe()}
+        if self.settings.monitoring.metrics_file is not None and "metrics_file" not in self.options:
+            about["metrics_file"] = os.path.abspath(self.settings.monitoring.metrics_file)
         self.events.open(about | {"options": self.options}, line, must_write)
 
     def prepare_checkpoints(self, count: int) -> None:
@@ -341,6 +351,7 @@ class Run:
         if leave is not None:
             if self.saver.finish():  # the failed write was reported already; older checkpoints remain
                 leave = signals.check(self._summed_votes, self.step, written=False) or leave
+            self._report_checkpoint()
             raise leave
 
     @contextlib.contextmanager
