@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcai.comm import pickles, votes
 from hpcai.core.text import short_repr
-from hpcai.core.xp import namespace, to_host
+from hpcai.core.xp import to_host
 from hpcai.errors import UsageError
 from hpcai.ops import foreign
 
@@ -99,7 +99,9 @@ def _is_array(value: Any) -> bool:
 
 
 def _canonical_array(value: Any) -> str:
-    array = to_host(value) if isinstance(value, np.ndarray) or namespace(value) is not np else foreign.as_numpy(value)
+    if foreign.is_torch(value):
+        value = value.detach()
+    array = to_host(foreign.Borrowed(value, writable=False).view if foreign.is_foreign(value) else value)
     if array.dtype.hasobject:
         return _canonical(array.tolist())
     contents = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
