@@ -11,7 +11,6 @@ import numpy as np
 
 from hpcai.comm import pickles, votes
 from hpcai.core.text import short_repr
-from hpcai.core.xp import to_host
 from hpcai.errors import UsageError
 from hpcai.ops import foreign
 
@@ -99,9 +98,7 @@ def _is_array(value: Any) -> bool:
 
 
 def _canonical_array(value: Any) -> str:
-    if foreign.is_torch(value):
-        value = value.detach()
-    array = to_host(foreign.Borrowed(value, writable=False).view if foreign.is_foreign(value) else value)
+    array = foreign.as_numpy(foreign.Borrowed(value, writable=False).view if foreign.is_torch(value) else value)
     if array.dtype.hasobject:
         return _canonical(array.tolist())
     contents = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
