@@ -10,7 +10,8 @@ from hpcai.core import arena
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.nn.external import is_module
-from hpcai.rl import fixed, spaces, stored_spaces
+from hpcai.rl import spaces, stored_spaces
+from hpcai.rl.fixed import FixedArrays
 from hpcai.rl.networks import network
 
 MAX_STANDARD = 10.0
@@ -28,7 +29,6 @@ class Agent:
         self.observation_space, self.width = observation_space, spaces.width(observation_space)
         self.action_space = action_space
         self.distribution = spaces.distribution(action_space)
-        self._modules = {role: source for role, source in (("policy", policy), ("value", value)) if is_module(source)}
         self._inputs = (observation_space.shape if isinstance(observation_space, spaces.Box) else ()) or (self.width,)
         self.networks = {"policy": network("policy", policy, self._inputs, self.distribution.outputs, seed)}
         extras: dict[str, tuple[int, ...]] = {}
@@ -37,6 +37,7 @@ class Agent:
             extras = {"log_std": (self.distribution.deviations,)} if self.distribution.deviations else {}
             extras |= {"observations.mean": (self.width,), "observations.deviation": (self.width,)}
             extras |= {"returns.mean": (1,), "returns.deviation": (1,)}
+        self.fixed = [FixedArrays(role, source) for role, source in (("policy", policy), ("value", value)) if is_module(source)]
         shapes = {f"{role}.{slot.name}": slot.shape for role, net in self.networks.items() for slot in net.layout.slots}
         self.layout = arena.layout(shapes | extras)
         self.flat = np.zeros(self.layout.size, np.float32)
@@ -81,13 +82,12 @@ class Agent:
 
     def fixed_arrays(self) -> dict[str, Array]:
         """Return the buffers and frozen parameters of the networks that are PyTorch modules, flat and by name."""
-        return {f"{role}.{name}": array for role, module in self._modules.items() for name, array in fixed.read(module).items()}
+        return {name: array for of_module in self.fixed for name, array in of_module.read().items()}
 
     def take_fixed_arrays(self, arrays: dict[str, Array]) -> None:
         """Copy another agent's `fixed_arrays`, which have the same names and sizes, into the modules."""
-        for role, module in self._modules.items():
-            prefix = f"{role}."
-            fixed.write(module, {name.removeprefix(prefix): array for name, array in arrays.items() if name.startswith(prefix)})
+        for of_module in self.fixed:
+            of_module.write(arrays)
         self._policy = BoundPolicy(self, self.flat)  # it computes with a copy of the module
 
     def act(self, observations: Any) -> Any:

@@ -1,39 +1,54 @@
-"""The tensors of a PyTorch module that training does not change: its buffers and frozen parameters, as arrays of f32."""
+"""The buffers and frozen parameters of a network that is a PyTorch module, as an agent's checkpoint has them: flat, in f32."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
 from hpcai.core.xp import Array
+from hpcai.nn.untrained import SERIALIZED
 
 
-def _tensors(module: Any) -> dict[str, Any]:
-    frozen = {name: parameter for name, parameter in module.named_parameters() if not parameter.requires_grad}
-    return frozen | dict(module.named_buffers())
+class FixedArrays:
+    """The untrained tensors of a module. Their names begin with its role, such as "policy".
+
+    left_out: the names of its state that is no dense tensor, for which checkpoints have no place.
+    """
+
+    def __init__(self, role: str, module: Any):
+        from hpcai.torch import module_state
+
+        self._access = module_state.access({role: module})
+        tensors = [*module.named_parameters(role), *module.named_buffers(role)]  # a shared tensor has one name here
+        self._names = {name for name, _ in tensors}
+        self.left_out = [name.removesuffix(SERIALIZED) for name in self._access.names() if name.endswith(SERIALIZED)]
+
+    def read(self) -> dict[str, Array]:
+        """Return copies of the tensors, by name."""
+        return {name: _as_floats(array) for name, array in self._access.read(self._names).items() if array.size}
+
+    def write(self, arrays: Mapping[str, Array]) -> None:
+        """Copy into the module what `read` has returned for a module of the same shapes. Other modules' arrays are ignored."""
+        changed = {}
+        for name, present in self._access.read(arrays).items():
+            if not np.array_equal(_as_floats(present), arrays[name]):  # an equal tensor of f64 keeps its precision
+                changed[name] = _from_floats(arrays[name], present)
+        self._access.write(changed)
 
 
-def _as_floats(tensor: Any) -> Array:
+def _is_stored_as_bytes(array: Array) -> bool:
+    return array.dtype.kind in "biuc"
+
+
+def _as_floats(array: Array) -> Array:
     """Return floats in the precision in which an agent computes, and other types byte by byte, which is exact."""
-    tensor = tensor.detach().cpu()
-    if tensor.is_floating_point():
-        return tensor.float().numpy().flatten()
-    return tensor.numpy().flatten().view(np.uint8).astype(np.float32)
+    flat = array.reshape(-1)
+    return (flat.view(np.uint8) if _is_stored_as_bytes(array) else flat).astype(np.float32)
 
 
-def read(module: Any) -> dict[str, Array]:
-    """Return flat copies of the tensors, by name."""
-    return {name: _as_floats(tensor) for name, tensor in _tensors(module).items() if tensor.numel()}
-
-
-def write(module: Any, arrays: dict[str, Array]) -> None:
-    """Copy into the module what `read` has returned for a module of the same shapes."""
-    tensors = _tensors(module)
-    for name, values in arrays.items():
-        tensor = tensors[name].detach()
-        if np.array_equal(_as_floats(tensor), values):  # a tensor of f64 keeps its precision
-            continue
-        if not tensor.is_floating_point():
-            values = values.astype(np.uint8).view(tensor.cpu().numpy().dtype)
-        tensor.copy_(tensor.new_tensor(values).reshape(tensor.shape))
+def _from_floats(values: Array, like: Array) -> Array:
+    if _is_stored_as_bytes(like):
+        return values.astype(np.uint8).view(like.dtype).reshape(like.shape)
+    return values.astype(like.dtype).reshape(like.shape)

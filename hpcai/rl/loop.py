@@ -14,9 +14,10 @@ from hpcai.checkpoint.contents import Manifest
 from hpcai.checkpoint.format import Checkpoint
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.arguments import Reader, one_of, require, whole
 from hpcai.core.output import unfailing
-from hpcai.core.text import counted, did_you_mean, short_repr
+from hpcai.core.text import counted, did_you_mean, name_list, short_repr
 from hpcai.errors import HpcaiError, Leave, RankFailed, RanksLost, StallError, UsageError
 from hpcai.ops import blas
 from hpcai.rl import checkpoints
@@ -252,6 +253,9 @@ def _take_from_root(comm: Communicator, agent: Agent) -> None:
     """
     comm.broadcast(agent.flat)
     agent.take_fixed_arrays(comm.on_root(agent.fixed_arrays))
+    left_out = [name for of_module in agent.fixed for name in of_module.left_out]
+    if left_out and comm.rank == 0:
+        log.warn(f"ranks do not share {name_list(left_out)}, and checkpoints lack it; keep such state in dense buffers")
     described = comm.on_root(agent.describe_spaces)
 
     def take_spaces() -> None:

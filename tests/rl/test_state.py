@@ -163,3 +163,30 @@ def test_buffers_and_frozen_parameters_are_state(algorithm, tmp_path):
     others["policy"].register_buffer("further", torch.ones(1))
     with pytest.raises(CheckpointError, match="buffers and frozen parameters of the sizes"):
         rl.load(tmp_path / "one", Anything(spaces), **others)
+
+
+@pytest.mark.slow
+def test_fixed_arrays_have_each_tensor_once_in_f32_and_other_state_is_named(algorithm, capsys):
+    torch = pytest.importorskip("torch")
+
+    class Network(torch.nn.Linear):
+        def __init__(self, number):
+            super().__init__(2, 2)
+            self.register_buffer("short", torch.full((1, 2), number + 0.5, dtype=torch.bfloat16))
+            self.register_buffer("tied", self.short)
+            self.register_buffer("long", torch.tensor(0.1, dtype=torch.float64))
+            self.register_buffer("count", torch.tensor(256 + number, dtype=torch.int16))
+            self.register_buffer("unset", None)
+
+        def get_extra_state(self):
+            return {}
+
+        def set_extra_state(self, state):
+            pass
+
+    modules = [Network(1), Network(2)]
+    agents = threads.run(2, lambda comm: train(algorithm, (PAIR, HEAT), comm=comm, policy=modules[comm.rank]))
+    expected = {"policy.short": [1.5, 1.5], "policy.long": [np.float32(0.1)], "policy.count": [1, 1]}
+    assert {name: array.tolist() for name, array in agents[1].fixed_arrays().items()} == expected
+    assert (modules[1].tied.tolist(), modules[1].long.item(), modules[1].count.item()) == ([[1.5, 1.5]], 0.1, 257)
+    assert capsys.readouterr().err.count("ranks do not share") == 1
