@@ -18,7 +18,7 @@ from hpcai.ops import foreign
 class Comparers(votes.Voters, Protocol):
     """The part of a communicator that the check needs."""
 
-    def broadcast_object(self, value: Any, root: int = 0) -> Any:
+    def broadcast_object(self, value: Any) -> Any:
         """As Communicator.broadcast_object."""
 
 

@@ -100,8 +100,7 @@ class Channel:
                 raise identity.refusal("the channel to solvers", "run a coupled job without encryption")
             learners = comm.allgather_object(self.MPI.COMM_WORLD.rank)
             ranks = comm.on_all(lambda: self._plan(learners, solvers, spares, command, count))
-            if len(votes.distinct(comm, (group_size, spares, self.count, tuple(ranks)))) > 1:
-                raise UsageError("expected the same group_size, solvers, spares and count on all ranks of the learner")
+            comm.require_same(group_size=group_size, solvers=ranks, spares=spares, count=self.count)
             own = comm.on_all(lambda: self._connect(ranks, spares))
             first = comm.broadcast_object(own)
             if differing := votes.first(comm, None if own == first else (comm.rank, own)):

@@ -12,8 +12,7 @@ import torch
 from torch._C._dynamo import eval_frame
 from torch.distributed import Work, distributed_c10d
 
-from hpcai.comm import votes
-from hpcai.comm.checks import name_ranks
+from hpcai.comm import sameness
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.errors import LaunchError
@@ -37,15 +36,8 @@ CALLED_BY_TORCH_2_6 = (
 def check(world: Communicator) -> None:
     """Warn on rank 0 of a version outside the tested range. Collective. Raises: LaunchError if the ranks' releases differ."""
     own = str(torch.__version__).partition("+")[0]  # builds for CPUs and GPUs may be mixed
-    found = votes.distinct(world, own)
-    if len(found) > 1:
-        by_rank = world.allgather_object(own)
-        ranks_of = {version: [rank for rank, other in enumerate(by_rank) if other == version] for version in found}
-        error = LaunchError(
-            "expected one version of PyTorch on all ranks, got "
-            + ", ".join(f"{version} on {name_ranks(ranks)}" for version, ranks in ranks_of.items())
-            + ": activate the same environment on all nodes, or start Python by its full path"
-        )
+    if problem := sameness.difference(world, {"the version of PyTorch": own}):
+        error = LaunchError(f"{problem}; activate the same environment on all nodes, or start Python by its full path")
         error.everywhere = True
         raise error
     if world.rank == 0 and (warning := untested(own)):

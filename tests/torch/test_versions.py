@@ -1,10 +1,13 @@
 """The range of PyTorch's versions that hpcai is tested with."""
 
+import threading
+
 import pytest
 
 torch = pytest.importorskip("torch")
 
 from hpcai.comm import threads  # noqa: E402
+from hpcai.errors import LaunchError  # noqa: E402
 from hpcai.torch import versions  # noqa: E402
 
 
@@ -20,3 +23,18 @@ def test_an_untested_version_is_warned_of_once(monkeypatch, capsys):
         versions.check(threads.alone())
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("hpcai.torch: warning: PyTorch 99.1.0 is not tested")
+
+
+def test_ranks_may_have_other_builds_but_no_other_releases(monkeypatch):
+    class OfThread(threading.local):
+        def __str__(self):
+            return self.version
+
+    def program(comm, *by_rank):
+        torch.__version__.version = by_rank[comm.rank]
+        versions.check(comm)
+
+    monkeypatch.setattr(torch, "__version__", OfThread())
+    threads.run(2, program, "2.6.0+cpu", "2.6.0+cu124")
+    with pytest.raises(LaunchError, match=r"version of PyTorch: .* got '2.6.0' on rank 0 and '2.7.0' on rank 1; activate"):
+        threads.run(2, program, "2.6.0", "2.7.0")

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import job, votes
+from hpcai.comm import job, sameness
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import number, one_of, require, whole
 from hpcai.core.text import counted, in_bytes, short_repr
@@ -120,9 +120,7 @@ def loader(
             "skip_broken": skip_broken,
         }
 
-    own = ranks.on_all(checked)
-    first = ranks.broadcast_object(own)
-    ranks.on_all(lambda: _require_same_arguments(first, own, ranks.rank))
+    sameness.require(ranks, ranks.on_all(checked), "the loader divides the samples among the ranks itself")
     limit = _bytes(memory) or max(MIN_MEMORY, ranks.memory_per_rank() // 2)
     options = ReadOptions(
         limit // 2,
@@ -144,16 +142,6 @@ def loader(
     for warning in feed.index.warnings if ranks.rank == 0 else ():
         warnings.warn(warning, stacklevel=2)
     return Loader(feed, decoder, int(batch), int(seed), window, bool(drop_last), int(workers))
-
-
-def _require_same_arguments(first: dict[str, Any], own: dict[str, Any], rank: int) -> None:
-    """Raise UsageError if this rank's arguments differ from `first`, those of rank 0."""
-    for name, value in own.items():
-        if value != first[name]:
-            raise UsageError(
-                f"{name}: expected the same on all ranks, got {short_repr(first[name])} on rank 0 and {short_repr(value)} on "
-                f"rank {rank}; the loader divides the samples among the ranks itself"
-            )
 
 
 def splits_of(source: Any, context: int | None = None) -> list[str]:
@@ -366,9 +354,7 @@ class Loader:
         """
         ranks = self.feed.ranks
         own = ranks.on_all(lambda: self.position_in(state))
-        first = ranks.broadcast_object(own)
-        if other := votes.first(ranks, None if own == first else f"{own} on rank {ranks.rank}"):
-            raise UsageError(f"expected the same state on all ranks, got {first} on rank 0 and {other}")
+        sameness.require(ranks, {"state": own})
         self.go_to(own)
         return self
 

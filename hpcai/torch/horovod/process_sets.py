@@ -6,8 +6,9 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from hpcai.comm import job, votes
+from hpcai.comm import job, sameness, votes
 from hpcai.comm.communicator import Communicator
+from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.torch.horovod import stalls, timeline
 from hpcai.torch.horovod.negotiation import HorovodArgumentError, Negotiation
@@ -158,10 +159,10 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     if added.mpi_comm is not None:
         return _add_communicators(added, world)
     number = max(_sets) + 1
-    differ = votes.any_true(world, added.ranks != world.broadcast_object(added.ranks))
-    if differ or any(existing.ranks == added.ranks for existing in _sets.values()):
-        by_rank = world.allgather_object(added.ranks)
-        raise HorovodArgumentError(f"add_process_set expected the same new ranks on all ranks, got {by_rank}")
+    if problem := sameness.difference(world, {"the ranks of add_process_set": added.ranks}):
+        raise HorovodArgumentError(problem)
+    if any(existing.ranks == added.ranks for existing in _sets.values()):
+        raise HorovodArgumentError(f"add_process_set expected new ranks, got those of an existing set: {short_repr(added.ranks)}")
     added._begin(world, number)
     _sets[number] = added
     return added

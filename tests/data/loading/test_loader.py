@@ -207,7 +207,7 @@ def test_arguments_and_states_that_differ_between_ranks_are_refused_on_all(sourc
         with pytest.raises(UsageError, match="seed: expected the same on all ranks, got 0 on rank 0 and 1 on rank 1"):
             hpcai.data.loader(source, 4, comm, comm.rank)
         loader = hpcai.data.loader(source, 4, comm)
-        with pytest.raises(UsageError, match="expected the same state on all ranks"):
+        with pytest.raises(UsageError, match="state: expected the same on all ranks"):
             loader.from_state(loader.state() | {"position": comm.rank})
 
     threads.run(2, program)
