@@ -25,6 +25,7 @@
 #include "levels_table.hpp"
 #include "lossless_table.hpp"
 #include "lowbit_table.hpp"
+#include "nests.hpp"
 #include "network/executor.hpp"
 #include "network/python.hpp"
 #include "node/node.hpp"
@@ -169,6 +170,7 @@ NB_MODULE(_native, m) {
     add_node(m);
     add_executor(m);
     add_fused(m);
+    add_nests(m);
     m.def("lanes", &simd_name);
     m.def("tables", &tables);
     m.def("encode_blocks", [](int format, Address x, Address memory, std::size_t n, Address scales, Address packed, bool stochastic, std::uint32_t key) {
