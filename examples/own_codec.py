@@ -4,7 +4,6 @@ import numpy as np
 
 import hpcai
 from hpcai.compress.codec import Codec
-from hpcai.reduce.combine import by_gather, error_feedback
 
 
 def encode(x, state):
@@ -18,11 +17,10 @@ def decode(payload, n):
 
 
 comm = hpcai.init()
-reducer = error_feedback(by_gather(Codec("hundredths", encode, decode)))
+reducer = hpcai.GradientReducer(comm, Codec("hundredths", encode, decode), min_elements=0)
 gradient = np.full(1000, 0.001 * (comm.rank + 1), np.float32)
-state, delivered = reducer.init(gradient), np.zeros_like(gradient)
+delivered = np.zeros_like(gradient)
 for _step in range(100):
-    mean, _, state = reducer.reduce(gradient.copy(), comm, state)
-    delivered += mean
+    delivered += reducer.mean(gradient.copy())
 if comm.rank == 0:
     print(f"true sum of means {0.05 * (comm.size + 1):.3f}, delivered {delivered[0]:.3f}: what is left out comes later")

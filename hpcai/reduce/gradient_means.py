@@ -170,7 +170,7 @@ class CompressedMean:
             reducer.reduce(values, self._comm)
             if not _is_finite(values):  # the same on all ranks
                 reducer.init(values)
-                self._warn_of_overflow(reducer.name)
+                self._warn_of_overflow(reducer.parts[0].reducer.name)
 
     def _warn_of_overflow(self, name: str) -> None:
         if self._comm.rank == 0 and not self._has_warned:

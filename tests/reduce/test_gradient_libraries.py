@@ -1,0 +1,95 @@
+"""GradientReducer on the gradients of PyTorch and JAX, against each library's gradient of the whole batch."""
+
+import copy
+import dataclasses
+
+import numpy as np
+import pytest
+
+from hpcai.comm import threads
+from hpcai.errors import UsageError
+from hpcai.reduce.gradients import GradientReducer
+
+pytestmark = pytest.mark.slow
+
+X = np.random.default_rng(0).standard_normal((7, 4), np.float32)
+SHARES = [slice(0, 4), slice(4, 6), slice(6, 7)]
+
+
+@pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-6), ("float64", 1e-14), ("bfloat16", 3e-2)])
+def test_pytorch(dtype, tolerance):
+    torch = pytest.importorskip("torch")
+    torch.manual_seed(0)
+    whole = torch.nn.Sequential(torch.nn.Linear(4, 3), torch.nn.Tanh(), torch.nn.Linear(3, 2)).to(getattr(torch, dtype))
+    whole[0].bias.requires_grad_(False)
+    x = torch.from_numpy(X).to(getattr(torch, dtype))
+    models = [copy.deepcopy(whole) for _ in SHARES]
+    whole(x).square().mean().backward()
+
+    def program(comm):
+        model, rows = models[comm.rank], x[SHARES[comm.rank]]
+        reducer = GradientReducer(comm)
+        for _ in range(2):
+            model.zero_grad()
+            model(rows).square().mean().backward()
+            reducer.mean((p.grad for p in model.parameters()), weight=len(rows))
+
+    threads.run(3, program)
+    for model in models:
+        for got, expected in zip(model.parameters(), whole.parameters(), strict=True):
+            torch.testing.assert_close(got.grad, expected.grad, atol=tolerance, rtol=tolerance)
+
+
+def test_tensors_that_cannot_take_a_mean():
+    torch = pytest.importorskip("torch")
+
+    def program(comm):
+        wrong = {
+            r"\.grad": torch.nn.Parameter(torch.ones(3)),
+            "to_dense": torch.ones(3).to_sparse(),
+            "broadcast": torch.ones(1).expand(3),
+        }
+        for advice, tensor in wrong.items():
+            with torch.no_grad(), pytest.raises(UsageError, match=advice):
+                GradientReducer(comm).mean([torch.ones(3), tensor])
+
+    threads.run(2, program)
+
+
+def test_jax():
+    jax = pytest.importorskip("jax")
+    jnp = jax.numpy
+
+    @jax.tree_util.register_dataclass
+    @dataclasses.dataclass
+    class Layer:
+        w: object
+        b: object
+
+    def loss(params, x):
+        return jnp.mean(jnp.tanh(x @ params["layer"].w + params["layer"].b) * params["scale"][0])
+
+    params = {"layer": Layer(jnp.ones((4, 3)) / 4, jnp.zeros(3)), "scale": (jnp.array(2, jnp.bfloat16), None)}
+    expected = jax.grad(loss)(params, X)
+    parts = [jax.grad(loss)(params, X[share]) for share in SHARES]
+    before = jax.tree.map(np.array, parts)
+
+    def program(comm):
+        reducer = GradientReducer(comm)
+        mean = reducer.mean(parts[comm.rank], weight=len(X[SHARES[comm.rank]]))
+        reducer.mean(jax.tree.map(jnp.zeros_like, mean))  # must not change the earlier result
+        assert jax.tree.structure(reducer.owed()) == jax.tree.structure(params)
+        with pytest.raises(UsageError, match="outside of jax.jit"):
+            jax.jit(reducer.mean)(mean)
+        committed = jax.device_put(jnp.full(2, comm.rank + 1.0), jax.devices()[0])
+        for twice in GradientReducer(comm).mean([committed, committed]):
+            assert (twice.tolist(), twice.committed) == ([2, 2], True)
+        return mean
+
+    for mean in threads.run(3, program):
+        assert jax.tree.structure(mean) == jax.tree.structure(expected)
+        for got, wanted in zip(jax.tree.leaves(mean), jax.tree.leaves(expected), strict=True):
+            assert isinstance(got, jax.Array)
+            assert (got.dtype, got.committed) == (wanted.dtype, False)
+            np.testing.assert_allclose(np.float32(got), np.float32(wanted), atol=1e-2 if got.itemsize == 2 else 1e-6)
+    assert jax.tree.all(jax.tree.map(np.array_equal, parts, before))

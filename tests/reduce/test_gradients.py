@@ -1,0 +1,360 @@
+"""GradientReducer: the means of nests, the errors on all ranks, and the state on other ranks."""
+
+import collections
+import json
+import pickle
+
+import numpy as np
+import pytest
+
+import hpcai
+from hpcai.comm import threads
+from hpcai.compress.codec import Codec
+from hpcai.core import nests
+from hpcai.core.xp import bfloat16
+from hpcai.errors import CheckpointError, UsageError
+from hpcai.ops import native
+from hpcai.reduce import gradient_means
+from hpcai.reduce.gradients import GradientReducer
+from tests import device
+from tests.nodes import on_nodes
+from tests.ops.test_foreign import WithDlpack
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*sends more bytes")
+
+Pair = collections.namedtuple("Pair", "first second")
+CODECS = ["bf16", "int8", "sign", "int8sum", "topk:0.1", "randomk:0.1", "powersgd:2"]
+
+
+@pytest.fixture(params=["kernels", "python"])
+def either_path(request, monkeypatch):
+    if request.param == "python":
+        for module in ("gradient_nest", "gradient_arrays"):
+            monkeypatch.setattr(f"hpcai.reduce.{module}.native", collections.namedtuple("Absent", "kernels")(lambda: None))
+
+
+def mixed(rank, step=0):
+    """Return a nest with every kind of numpy leaf. Odd ranks and steps have other orders of keys and of elements."""
+    rng = np.random.default_rng([rank, step])
+    is_odd = (rank + step) % 2
+    long = gradient_means.MAX_PACKED_ELEMENTS // 2 + 1
+
+    def draw(shape, dtype=np.float32):
+        return np.array(rng.normal(size=shape), dtype, order="F" if is_odd else "C")
+
+    members = {
+        "matrix": draw((5, 3)),
+        "same shape": draw((5, 3)),
+        "halves": Pair(draw(7, np.float16), draw((2, 2), bfloat16)),
+        3: [draw((), np.float64), None, draw((0, 4)), {}],
+        "strided": draw(12, np.float64)[::-2],
+        "long": (draw((2, long)), draw((2, long), np.float16), draw((2, long), np.float64)),
+    }
+    return dict(reversed(members.items())) if is_odd else members
+
+
+def model(rank, step):
+    rng = np.random.default_rng([rank, step])
+    return {"w": rng.standard_normal((300, 170), np.float32), "b": [rng.standard_normal(n, np.float32) for n in (5, 9000)]}
+
+
+def flat(nest):
+    leaves = sorted((str(path), leaf) for path, leaf in nests.leaves(nest) if leaf is not None)
+    return np.concatenate([np.asarray(device.off(leaf), np.float64).reshape(-1) for _, leaf in leaves])
+
+
+def true_sum(ranks, steps):
+    return sum(flat(model(rank, step)) for rank in range(ranks) for step in steps) / ranks
+
+
+def errors_of(ranks, program):
+    """Return the one text of the UsageError that all ranks raise."""
+
+    def caught(comm):
+        with pytest.raises(UsageError) as error:
+            program(comm)
+        comm.barrier()
+        return str(error.value)
+
+    (text,) = set(threads.run(ranks, caught))
+    assert "\n" not in text
+    return text
+
+
+@pytest.mark.parametrize("weights", [None, (3, 0.5, 70_000), (0, 2, 1)])
+@pytest.mark.parametrize("hosts", ["aaa", "aab"])
+def test_leaves_of_any_type_and_strides_meet_by_name_and_change_in_place(either_path, hosts, weights):
+    def program(comm):
+        reducer = GradientReducer(comm)
+        steps = [mixed(comm.rank, step) for step in range(2)]
+        for grads in steps:
+            assert reducer.mean(grads, weight=weights and weights[comm.rank]) is grads
+        return steps
+
+    results = on_nodes(hosts, program)
+    for step in range(2):
+        inputs = [dict(nests.leaves(mixed(rank, step))) for rank in range(3)]
+        for path, leaf in nests.leaves(results[0][step]):
+            if leaf is not None:
+                expected = np.average([leaves[path].astype(np.float64) for leaves in inputs], 0, weights or (1, 1, 1))
+                tolerance = {2: 1e-2, 4: 1e-6, 8: 1e-14}[leaf.itemsize]
+                np.testing.assert_allclose(leaf.astype(np.float64), expected, rtol=tolerance, atol=tolerance)
+        assert all(np.array_equal(flat(result[step]), flat(results[0][step])) for result in results)
+
+
+def test_an_array_a_generator_and_another_librarys_array():
+    def program(comm):
+        arrays = [np.full(2, comm.rank + 1.0) for _ in range(3)]
+        assert GradientReducer(comm).mean(arrays[0]) is arrays[0]
+        assert GradientReducer(comm).mean(x for x in (arrays[1], None))[0] is arrays[1]
+        GradientReducer(comm).mean([WithDlpack(arrays[2])])
+        return flat(arrays).tolist()
+
+    assert threads.run(2, program) == [[1.5] * 6] * 2
+
+
+@pytest.mark.parametrize("compress", ["none", "int8"])
+def test_a_rank_without_samples_may_have_nan_and_an_array_may_occur_twice(compress):
+    def program(comm):
+        short, long = (np.full(n, 2.0 if comm.rank else np.nan, np.float32) for n in (3, 70_000))
+        GradientReducer(comm, compress).mean([short, long, short, long], weight=5 * comm.rank)
+        return flat([short, long])
+
+    np.testing.assert_allclose(threads.run(2, program), 2.0, rtol=1e-6)
+
+
+def test_400_arrays_take_one_collective_and_no_python_for_each(monkeypatch):
+    def program(comm):
+        grads = {f"layer{i}": {"w": np.ones((4, 4), np.float32), "b": np.ones(4, np.float32)} for i in range(200)}
+        reducer = GradientReducer(comm)
+        reducer.mean(grads)
+        comm.barrier()
+        if native.is_native():
+            monkeypatch.setattr("hpcai.reduce.gradient_nest.named_leaves", None)
+            monkeypatch.setattr("hpcai.reduce.gradient_arrays.assign", None)
+        before = comm.calls
+        reducer.mean(dict(reversed(grads.items())), weight=comm.rank + 1)
+        return comm.calls - before
+
+    assert threads.run(2, program) == [1, 1]
+
+
+def good():
+    return {"a": np.ones((2, 3), np.float32), "b": [np.ones(3, np.float32), np.ones(3, np.float32)], "c": None}
+
+
+def read_only(x):
+    x.flags.writeable = False
+    return x
+
+
+MISTAKES = {
+    "shape": (lambda g: g | {"a": g["a"].reshape(3, 2)}, "f32[3, 2]"),
+    "dtype": (lambda g: g | {"a": g["a"].astype(np.float64)}, "f64[2, 3]"),
+    "renamed": (lambda g: {"A": g["a"], "b": g["b"], "c": None}, "grads['"),
+    "shorter": (lambda g: g | {"b": g["b"][:1]}, "grads['b'][1]"),
+    "missing": (lambda g: g | {"a": None}, "zeros"),
+    "new": (lambda g: g | {"c": np.ones(1)}, "grads['c']"),
+    "twice": (lambda g: g | {"b": [g["b"][0]] * 2}, "same array"),
+    "integers": (lambda g: g | {"a": np.ones((2, 3), int)}, "int64"),
+    "number": (lambda g: g | {"a": np.float32(1)}, "np.array(x)"),
+    "read-only": (lambda g: g | {"a": read_only(g["a"])}, "read-only"),
+    "broadcast": (lambda g: g | {"a": np.lib.stride_tricks.as_strided(g["a"], (2, 3), (0, 4))}, "broadcast"),
+    "key": (lambda g: g | {object(): np.ones(1)}, "keys"),
+    "nothing": (lambda g: iter(()), "expected a"),
+}
+
+
+@pytest.mark.parametrize("compress", ["none", "int8"])
+@pytest.mark.parametrize("good_calls", [0, 1])
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_one_ranks_other_nest_is_one_error_on_all_and_changes_nothing(mistake, good_calls, compress):
+    change, expected = MISTAKES[mistake]
+
+    def program(comm):
+        reducer = GradientReducer(comm, compress, min_elements=0)
+        for _ in range(good_calls):
+            reducer.mean(good())
+        grads = good()
+        grads["b"][0] *= comm.rank
+        try:
+            reducer.mean(change(grads) if comm.rank == 1 else grads)
+        finally:
+            assert grads["b"][0].tolist() == [comm.rank] * 3
+            np.testing.assert_allclose(flat(reducer.mean(good())), 1, rtol=1e-6)
+
+    text = errors_of(3, program)
+    assert expected in text
+    assert "rank 1" in text
+
+
+@pytest.mark.parametrize("compress", ["none", "int8"])
+@pytest.mark.parametrize("weights", [(1, None), (0, 0), (1, -1), (1, float("nan")), (1, "2"), (1, np.ones(2))])
+def test_wrong_weights(compress, weights):
+    assert "weight: expected" in errors_of(2, lambda comm: GradientReducer(comm, compress).mean(good(), weights[comm.rank]))
+
+
+def test_wrong_settings():
+    assert "compress: expected the same" in errors_of(
+        2, lambda comm: GradientReducer(comm, ["int8", "fp8"][comm.rank]).mean(good())
+    )
+    assert errors_of(1, lambda comm: GradientReducer(comm, "int9")).startswith("compress: expected one of")
+    assert "warmup_steps" in errors_of(1, lambda comm: GradientReducer(comm, warmup_steps=-1))
+    assert "compress=" in errors_of(1, lambda comm: GradientReducer("int8"))
+    stateful = Codec("stateful", lambda x, state: ((x,), state), lambda payload, n: payload[0], init=np.zeros_like)
+    assert "state of stateful" in errors_of(2, lambda comm: GradientReducer(comm, stateful, min_elements=0).mean(good()))
+
+
+def run_steps(hosts, compress, steps, saved=None, **settings):
+    """Return the sum of the means, what is owed after them, and each rank's saved state."""
+
+    def program(comm):
+        reducer = GradientReducer(comm, compress, bucket_bytes=100_000, **settings)
+        if saved is not None:
+            read = []
+            meta = json.loads(json.dumps(saved[0].meta))
+            reducer.restore(reducer.read(meta, saved[0].shared, lambda rank: read.append(rank) or saved[rank].own))
+            assert len(read) <= -(-len(saved) // comm.size)
+        delivered = sum(flat(reducer.mean(model(comm.rank, step))) for step in steps)
+        return delivered, flat(reducer.owed(like=model(0, 0))), reducer.save()
+
+    delivered, owed, states = zip(*on_nodes(hosts, program), strict=True)
+    assert all(np.array_equal(other, delivered[0]) for other in delivered)
+    assert all(state.meta == states[0].meta for state in states)
+    return delivered[0], owed[0], states
+
+
+@pytest.mark.parametrize("hosts", ["aa", "aaa", "aabbcc"])
+@pytest.mark.parametrize("compress", CODECS)
+def test_the_same_ranks_resume_bit_for_bit_and_nothing_is_lost(compress, hosts):
+    first, _, saved = run_steps(hosts, compress, range(2), warmup_steps=1)
+    _, _, saved_again = run_steps(hosts, compress, (), saved, warmup_steps=1)
+    second, owed, _ = run_steps(hosts, compress, [2], saved_again, warmup_steps=1)
+    undisturbed, undisturbed_owed, _ = run_steps(hosts, compress, range(3), warmup_steps=1)
+    assert np.array_equal(first + second, undisturbed)
+    assert np.array_equal(owed, undisturbed_owed)
+    assert np.abs(owed).max() > 1e-3
+    np.testing.assert_allclose(undisturbed + owed, true_sum(len(hosts), range(3)), atol=2e-5)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_what_is_owed_survives_other_ranks_and_codecs(seed):
+    rng = np.random.default_rng(seed)
+    saved = None
+    difference = 0
+    for stage in range(6):
+        hosts = rng.choice(["a", "aa", "aaa", "aabb", "abab", "aabbcc", "aab"])
+        compress = str(rng.choice(["int8", "int8", "sign", "powersgd:2", "none"]))
+        steps = range(2 * stage, 2 * stage + rng.integers(3))
+        delivered, owed, saved = run_steps(str(hosts), compress, steps, saved)
+        difference = difference + true_sum(len(hosts), steps) - delivered
+        np.testing.assert_allclose(owed, difference, atol=1e-4)
+
+
+def test_weighted_means_lose_nothing_under_compression():
+    def program(comm):
+        reducer = GradientReducer(comm, "int4")
+        return sum(flat(reducer.mean(model(comm.rank, step), weight=comm.rank + step)) for step in range(3)) + flat(
+            reducer.owed()
+        )
+
+    expected = sum(np.average([flat(model(rank, step)) for rank in range(3)], 0, np.arange(3) + step) for step in range(3))
+    np.testing.assert_allclose(threads.run(3, program)[0], expected, atol=2e-5)
+
+
+@pytest.mark.parametrize("compress", ["int8", "powersgd:2"])
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_a_step_that_is_not_finite_shows_in_the_mean_and_leaves_the_state(compress, value):
+    def program(comm, overflows):
+        reducer = GradientReducer(comm, compress)
+        reducer.mean(model(comm.rank, 0))
+        if overflows:
+            grads = model(comm.rank, 5)
+            grads["w"][0, 0] = value if comm.rank == 1 else 0
+            assert np.count_nonzero(~np.isfinite(flat(reducer.mean(grads)))) == 1
+        return flat(reducer.mean(model(comm.rank, 1)))
+
+    assert np.array_equal(threads.run(3, lambda comm: program(comm, True)), threads.run(3, lambda comm: program(comm, False)))
+
+
+@pytest.mark.parametrize("compress", ["fp16", "powersgd:1"])
+def test_a_codecs_own_overflow_does_not_last(compress, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("hpcai.core.log.warn", warnings.append)
+
+    def program(comm):
+        reducer = GradientReducer(comm, compress)
+        overflowed = not np.isfinite(reducer.mean(np.full((100, 100), 3e38, np.float32))).all()
+        return overflowed, np.isfinite(reducer.mean(np.ones((100, 100), np.float32))).all()
+
+    for overflowed, is_finite_later in threads.run(2, program):
+        assert overflowed
+        assert is_finite_later
+    (warning,) = warnings
+    assert "residuals were dropped" in warning
+
+
+def test_recovery_returns_to_what_the_survivors_remember():
+    def program(comm):
+        reducer = GradientReducer(comm, "int8")
+        reducer.mean(model(comm.rank, 0))
+        before = flat(reducer.owed())
+        reducer.remember()
+        reducer.mean(model(comm.rank, 1))
+        half = comm.split(comm.rank // 2)  # each half takes the other for failed
+        for _ in range(2):
+            reducer.recover(half)
+            delivered = flat(reducer.mean(model(half.rank, 1)))
+        return before, delivered + flat(reducer.owed()) - true_sum(2, [1])
+
+    results = threads.run(4, program)
+    np.testing.assert_allclose(results[0][1] + results[2][1], results[0][0], atol=1e-5)
+
+
+def test_state_dict():
+    def program(comm):
+        reducer, other = GradientReducer(comm, "int8"), GradientReducer(comm, "int8")
+        reducer.mean(model(comm.rank, 0))
+        state = pickle.loads(pickle.dumps(reducer.state_dict()))
+        other.load_state_dict(state)
+        with pytest.raises(UsageError, match=r"grads\['w'\]: expected \[300, 170\].*got \[170, 300\]"):
+            other.mean(model(0, 0) | {"w": np.ones((170, 300), np.float32)})
+        assert np.array_equal(flat(other.mean(model(comm.rank, 1))), flat(reducer.mean(model(comm.rank, 1))))
+        damaged = [
+            {},
+            state | {"rank": 1 - comm.rank},
+            state | {"meta": {"format": 1}},
+            state | {"own": state["own"] | {"values": state["own"]["values"][1:]}},
+        ]
+        for wrong in damaged:
+            with pytest.raises(CheckpointError, match="expected"):
+                other.load_state_dict(wrong)
+
+    threads.run(2, program)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("compress", ["none", "int8"])
+def test_gpu_arrays_get_the_bits_of_the_cpu(compress):
+    cupy = device.library("cupy")
+
+    def program(comm, on_gpu):
+        reducer = GradientReducer(comm, compress)
+        for step in range(2):
+            grads = model(comm.rank, step) | {
+                "long": np.full((2, 40_000), comm.rank, np.float16),
+                "host": np.full(2, comm.rank + 1.0),
+            }
+            if on_gpu:
+                grads |= {name: cupy.asarray(grads[name]) for name in ("w", "long")}
+                grads["b"] = [cupy.asarray(x) for x in grads["b"]]
+            reducer.mean(grads | {"w": grads["w"].T, "b": [WithDlpack(x) for x in grads["b"]]}, weight=1 + 2 * comm.rank)
+            reducer.load_state_dict(reducer.state_dict())
+        return flat(grads)
+
+    assert np.array_equal(threads.run(2, lambda comm: program(comm, True)), threads.run(2, lambda comm: program(comm, False)))
+
+
+def test_the_default_communicator_is_the_jobs(comm):
+    grads = np.full(3, hpcai.init().rank, np.float64)
+    assert hpcai.GradientReducer().mean(grads).tolist() == [(hpcai.init().size - 1) / 2] * 3
