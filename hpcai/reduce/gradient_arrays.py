@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core.text import one_line
-from hpcai.core.xp import DTYPES, Array, bfloat16, namespace, to_library
+from hpcai.core.xp import DTYPES, Array, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, native
 from hpcai.reduce.gradient_nest import UNCHANGED_ADVICE
@@ -99,13 +99,13 @@ class GradientArrays:
         leaf = self.arrays[index]
         if isinstance(leaf, np.ndarray) or namespace(leaf) is not np:
             array = leaf
-        elif _is_jax(leaf):
+        elif foreign.is_jax(leaf):
             self._copied.append(index)
             return _jax_copy(leaf)
-        elif _is_torch(leaf) and leaf.requires_grad:
+        elif foreign.is_torch(leaf) and leaf.requires_grad:
             raise TypeError("it requires a gradient; pass its .grad, or .detach()")
-        elif _is_torch(leaf) and leaf.is_cpu:
-            array = _torch_view(leaf)
+        elif foreign.is_torch(leaf) and leaf.is_sparse:
+            raise TypeError("it is sparse; pass its .to_dense()")
         elif foreign.is_foreign(leaf):
             self._borrowed.append(foreign.Borrowed(leaf))
             array = self._borrowed[-1].view
@@ -144,14 +144,9 @@ def _repeated(names: list[str], leaves: list[Any]) -> dict[int, str]:
     first_names: dict[int, str] = {}
     repeated = {}
     for index, (name, leaf) in enumerate(zip(names, leaves, strict=True)):
-        if first_names.setdefault(id(leaf), name) != name and not _is_jax(leaf):
+        if first_names.setdefault(id(leaf), name) != name and not foreign.is_jax(leaf):
             repeated[index] = first_names[id(leaf)]
     return repeated
-
-
-def _is_jax(leaf: Any) -> bool:
-    jax = sys.modules.get("jax")
-    return jax is not None and isinstance(leaf, jax.Array)
 
 
 def _jax_copy(leaf: Any) -> Array:
@@ -160,20 +155,9 @@ def _jax_copy(leaf: Any) -> Array:
     return np.array(leaf, order="C")
 
 
-def _is_torch(leaf: Any) -> bool:
-    torch = sys.modules.get("torch")
-    return torch is not None and isinstance(leaf, torch.Tensor)
-
-
-def _torch_view(tensor: Any) -> Array:
-    torch = sys.modules["torch"]
-    view: Array = tensor.view(torch.int16).numpy().view(bfloat16) if tensor.dtype == torch.bfloat16 else tensor.numpy()
-    return view
-
-
 def _torch_views(leaves: list[Any]) -> list[Any] | None:
     """Return views of all leaves, without a loop in Python, if all are CPU tensors that numpy can view; else None."""
-    if _is_torch(leaves[0]) and not leaves[0].requires_grad:
+    if foreign.is_torch(leaves[0]) and not leaves[0].requires_grad:
         torch = sys.modules["torch"]
         # Under no_grad, numpy() would take a tensor that requires a gradient.
         with contextlib.suppress(*foreign.EXPORT_ERRORS), torch.enable_grad():

@@ -54,7 +54,7 @@ def named_leaves(grads: Any) -> dict[str, Any]:
     >>> named_leaves({"w": [1, None], "b": 2})
     {"grads['w'][0]": 1, "grads['b']": 2}
     """
-    by_name = {}
+    by_name: dict[str, Any] = {}
     for path, node in nests.leaves(grads):
         for key in path:
             if not isinstance(key, KEY_TYPES):

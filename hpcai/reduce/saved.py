@@ -15,7 +15,7 @@ import numpy as np
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena
-from hpcai.core.text import one_line
+from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.reduce.bucket import BucketReducer
@@ -181,7 +181,7 @@ def _checked_size(meta: Mapping[str, Any]) -> int:
         if meta["format"] != FORMAT:
             raise CheckpointError(f"expected a reducer's state of format {FORMAT}, got {meta['format']!r}; use a newer hpcai")
         if type(meta["ranks"]) is not int or meta["ranks"] < 1:
-            raise ValueError(f"{meta['ranks']!r} ranks")
+            raise ValueError("no number of ranks")
         if meta["shapes"] is None:
             return 0
         if not isinstance(meta["settings"], dict) or not isinstance(meta["counters"], list):
@@ -202,4 +202,6 @@ def _checked_spans(own: Mapping[str, Array], size: int) -> Iterator[ResidualSpan
         are_inside = np.all((starts >= 0) & (starts <= stops) & (stops <= size) & (divisors > 0))
         if are_inside and (stops - starts).sum() == values.size:
             return _spans({"spans": table, "values": values})
-    raise CheckpointError(f"expected a reducer's residuals within {size} elements, got damaged ones; use an older checkpoint")
+    raise CheckpointError(
+        f"expected a reducer's residuals within {counted(size, 'element')}, got damaged ones; use an older checkpoint"
+    )

@@ -355,6 +355,15 @@ def test_gpu_arrays_get_the_bits_of_the_cpu(compress):
     assert np.array_equal(threads.run(2, lambda comm: program(comm, True)), threads.run(2, lambda comm: program(comm, False)))
 
 
+@pytest.mark.mpi
 def test_the_default_communicator_is_the_jobs(comm):
-    grads = np.full(3, hpcai.init().rank, np.float64)
-    assert hpcai.GradientReducer().mean(grads).tolist() == [(hpcai.init().size - 1) / 2] * 3
+    grads = np.full(3, comm.rank, np.float64)
+    assert hpcai.GradientReducer().mean(grads).tolist() == [(comm.size - 1) / 2] * 3
+
+
+@pytest.mark.mpi
+def test_the_benchmark_agrees_with_mpi4py(comm):
+    from bench import gradient_reducer
+
+    for call in gradient_reducer.sides(comm, count=6, elements=5).values():  # which compares the results
+        call()
