@@ -28,7 +28,7 @@ MAX_WEIGHT = 1e15
 """Between these, a weight times a gradient stays within the range of f32."""
 
 
-class _Gradients(NamedTuple):
+class _AgreedGradients(NamedTuple):
     """What all ranks have agreed on in the first call.
 
     repeated: the indices of the leaves that are the same object as an earlier leaf.
@@ -84,7 +84,7 @@ class GradientReducer:
         self.comm = job.init() if comm is None else comm
         self.compress = compress
         self._settings: dict[str, Any] = {"compress": compress if isinstance(compress, str) else compress.name, **counts}
-        self._gradients: _Gradients | None = None
+        self._gradients: _AgreedGradients | None = None
         self._mean: ExactMean | CompressedMean | None = None
         self._restored: SavedReducer | None = None  # until a mean has taken it over
         self._remembered: SavedReducer | None = None
@@ -113,7 +113,7 @@ class GradientReducer:
             leaves = arrays.finish()
         return grads if leaves is None else gradients.nest.with_leaves(leaves, grads)
 
-    def _reduce(self, gradients: _Gradients, grads: Any, weight: Any) -> GradientArrays:
+    def _reduce(self, gradients: _AgreedGradients, grads: Any, weight: Any) -> GradientArrays:
         mean = self._mean
         assert mean is not None
         arrays = None
@@ -142,7 +142,7 @@ class GradientReducer:
             self._mean = self._new_mean(gradients)  # what a compressed run was owed is delivered
         return arrays
 
-    def _start(self, grads: Any) -> _Gradients:
+    def _start(self, grads: Any) -> _AgreedGradients:
         """Agree on the gradients and the settings, and allocate the buffers. Collective."""
         gradients = self._agreed(grads)
         with gradients.device:
@@ -150,7 +150,7 @@ class GradientReducer:
         self._gradients = gradients
         return gradients
 
-    def _agreed(self, grads: Any) -> _Gradients:
+    def _agreed(self, grads: Any) -> _AgreedGradients:
         problem = ""
         try:
             gradients = _described(grads)
@@ -165,7 +165,7 @@ class GradientReducer:
         self.comm.require_same("give the same nest on all ranks, with zeros for a missing gradient", **descriptions)
         return gradients
 
-    def _new_mean(self, gradients: _Gradients) -> ExactMean | CompressedMean:
+    def _new_mean(self, gradients: _AgreedGradients) -> ExactMean | CompressedMean:
         if self.compress == "none" and self._restored is None:
             return ExactMean(self.comm, gradients.specs, gradients.xp)
         settings = self._settings
@@ -258,7 +258,7 @@ class GradientReducer:
         self.restore(remembered._replace(meta={**remembered.meta, "ranks": comm.size}))
 
 
-def _described(grads: Any) -> _Gradients:
+def _described(grads: Any) -> _AgreedGradients:
     """Return the structure of this rank's gradients. Raises: UsageError."""
     nest = GradientNest(grads)
     arrays = GradientArrays(nest.names, nest.leaves(grads))
@@ -266,11 +266,11 @@ def _described(grads: Any) -> _Gradients:
     repeated = [index for index, spec in enumerate(specs) if spec.same_as]
     on_gpu: list[Any] = [array for array in arrays.arrays if namespace(array) is not np]
     if not on_gpu:
-        return _Gradients(nest, specs, repeated, np, contextlib.nullcontext())
+        return _AgreedGradients(nest, specs, repeated, np, contextlib.nullcontext())
     gpus = sorted({array.device.id for array in on_gpu})
     if len(gpus) > 1:
         raise UsageError(f"grads: expected arrays on one GPU, got the GPUs {gpus}; take a reducer for each")
-    return _Gradients(nest, specs, repeated, namespace(on_gpu[0]), on_gpu[0].device)
+    return _AgreedGradients(nest, specs, repeated, namespace(on_gpu[0]), on_gpu[0].device)
 
 
 def _checked_counts(**counts: Any) -> dict[str, int]:

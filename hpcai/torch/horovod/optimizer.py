@@ -63,10 +63,12 @@ def DistributedOptimizer(  # Horovod's name
     factors = 1 / gradient_predivide_factor, gradient_predivide_factor
     names = _names(optimizer, named_parameters)
     optimizer._opt_called = True  # otherwise its schedulers would warn that it never steps
-    return _wrapped(optimizer, GradientReducer(names, compression, reduction(op, None, *factors), sparse_as_dense, process_set))
+    return _wrapped(
+        optimizer, OptimizerGradients(names, compression, reduction(op, None, *factors), sparse_as_dense, process_set)
+    )
 
 
-def _wrapped(optimizer: torch.optim.Optimizer, gradients: GradientReducer) -> Any:
+def _wrapped(optimizer: torch.optim.Optimizer, gradients: OptimizerGradients) -> Any:
     """Return an optimizer with this optimizer's class and state, whose gradients are reduced. Pickles name this function."""
     base = _DistributedAdasum if gradients.how.op == Adasum else _Distributed
     kind: Any = type(type(optimizer).__name__, (base, type(optimizer)), {})
@@ -82,7 +84,7 @@ class _Distributed:
     """A mixin that overrides the methods of an optimizer."""
 
     param_groups: Groups
-    _gradients: GradientReducer
+    _gradients: OptimizerGradients
     _skips = _reduced = False
 
     def __reduce__(self) -> Any:
@@ -166,7 +168,7 @@ def trainable(groups: Groups) -> list[torch.Tensor]:
     return [p for group in groups for p in group["params"] if p.requires_grad]
 
 
-class GradientReducer:
+class OptimizerGradients:
     """Reduces the gradients of an optimizer's parameters. Pickled optimizers store its attributes by name."""
 
     def __init__(self, names: dict[torch.Tensor, str], compression: Any, how: Reduction, dense: bool, ranks: ProcessSet):
