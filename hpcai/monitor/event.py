@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol
 
 from hpcai.errors import UsageError
@@ -17,7 +17,8 @@ class Event(NamedTuple):
                 epoch; in regression test_mae, test_rmse, test_r2), "ranks" (every few seconds: waiting_share, late_rank, waited_s
                 by rank since the last such event, energy, residual, free_bytes), "checkpoint" (complete; its step is `saved`),
                 "recovery" (lost, of, ranks, seconds), "corruption" (found by --guard, and the run goes on: ranks, hosts, action,
-                message), "end" (the summary) or "failure" (error, its class; message).
+                message), "end" (the summary) or "failure" (error, its class; message). In a loop of your own, a "step" has
+                step_ms and the names that were logged in it, and there are no "epoch", "ranks" and "corruption".
             step: the number of steps done.
             values: JSON values by name.
     """
@@ -25,6 +26,11 @@ class Event(NamedTuple):
     kind: Kind
     step: int
     values: dict[str, Any]
+
+
+def is_training(options: Mapping[str, Any]) -> bool:
+    """Return whether a run with these options is one of hpcai.train, whose steps have fixed fields. Others log any names."""
+    return "mesh" in options and "zero" in options
 
 
 class Wait(NamedTuple):

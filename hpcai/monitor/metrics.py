@@ -19,6 +19,8 @@ TRAINING = {
     "hpcai_train_steps_total": Metric("counter", "Steps done, with those before the run was resumed"),
     "hpcai_train_samples_total": Metric("counter", "Samples seen since this process began; of text its bytes"),
     "hpcai_train_samples_per_second": Metric("gauge", "Samples over the time of steps, in the last seconds"),
+    "hpcai_train_steps_per_second": Metric("gauge", "Steps over their time, in the last seconds; absent in hpcai.train"),
+    "hpcai_train_logged": Metric("gauge", "Last value of a name that a loop gave to Run.log", ("name",)),
     "hpcai_train_loss": Metric("gauge", "Loss of the last step"),
     "hpcai_train_test_loss": Metric("gauge", "Loss on test data after the last epoch"),
     "hpcai_train_test_accuracy": Metric("gauge", "Accuracy on test data after the last epoch, a fraction"),
@@ -41,7 +43,7 @@ TRAINING = {
     "hpcai_train_failed": Metric("gauge", "1 once the run has ended by an error, with its class", ("error",)),
     "hpcai_train_updated_timestamp_seconds": Metric("gauge", "Time of these metrics; if it is long ago, the run is dead"),
 }
-"""Metrics of a training run. A metric without a value, such as energy without counters, is absent."""
+"""Metrics of a run. A metric without a value, such as energy without counters, is absent."""
 
 SERVING = {
     "hpcai_requests_total": Metric("counter", "Requests by route and status", ("route", "status")),

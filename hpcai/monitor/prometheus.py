@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import math
 import sys
 import threading
 import time
@@ -13,7 +15,7 @@ from typing import Any
 
 from hpcai.core import log
 from hpcai.errors import UsageError
-from hpcai.monitor.event import Event, Wait
+from hpcai.monitor.event import Event, Wait, is_training
 from hpcai.monitor.exposition import Exposition
 from hpcai.monitor.metrics import TRAINING
 
@@ -25,6 +27,26 @@ MAX_QUEUED_STEPS = 10_000
 
 MAX_MISSING_RANKS = 16
 """The largest number of missing ranks that are named."""
+
+GAUGES = {
+    "loss": "loss",
+    "lr": "learning_rate",
+    "grad_norm": "gradient_norm",
+    "test_loss": "test_loss",
+    "test_accuracy": "test_accuracy",
+}
+"""Fields of a step that have a gauge of their own, in training and in any loop that logs them."""
+
+
+@dataclasses.dataclass
+class _StepSums:
+    """Sums over steps. sampled_s: the time of those that tell their samples."""
+
+    steps: int = 0
+    step_s: float = 0.0
+    samples: float = 0.0
+    sampled_s: float = 0.0
+    comm_s: float = 0.0
 
 
 class Prometheus:
@@ -49,11 +71,14 @@ class Prometheus:
         )
         self._stop_server: Callable[[], None] = lambda: None
         self._warned, self._step, self._last = False, 0, dict[str, Any]()
-        self._samples = self._step_s = self._comm_s = 0.0
+        self._sums = _StepSums()
+        self._published = _StepSums()
+        self._is_training = False
         self._totals = dict[tuple[str, ...], float]()
 
     def open(self, about: dict[str, Any]) -> None:
         """Start the writer thread and the server."""
+        self._is_training = is_training(about.get("options", {}))
         self._step = about["step"]
         self._advance(self._step, "steps_total")
         self._metric("ranks").set(about["ranks"])
@@ -124,29 +149,46 @@ class Prometheus:
             self._warned = True
 
     def _count(self) -> None:
-        """Add the queued steps to the totals."""
+        """Add the queued steps to the sums, and keep the last value of each field."""
         with self._counting:
+            sums = self._sums
             while self._steps:
-                _, self._step, self._last = self._steps.popleft()
-                seconds = self._last["step_ms"] / 1e3
-                self._samples += self._last["samples_per_s"] * seconds
-                self._step_s += seconds
-                self._comm_s += self._last["comm_ms"] / 1e3
+                _, self._step, values = self._steps.popleft()
+                self._last.update(values)
+                seconds = values["step_ms"] / 1e3
+                sums.steps += 1
+                sums.step_s += seconds
+                if 0 <= (speed := values.get("samples_per_s", -1)) < math.inf:  # a loop may log anything
+                    sums.samples += speed * seconds
+                    sums.sampled_s += seconds
+                if 0 <= (comm_ms := values.get("comm_ms", -1)) < math.inf:
+                    sums.comm_s += comm_ms / 1e3
 
     def _publish(self) -> None:
         self._count()
-        samples, seconds, last = self._samples, self._step_s, self._last
-        before = [self._totals.get((name,), 0.0) for name in ("samples_total", "step_seconds_total")]
-        if seconds <= before[1]:  # no step since then
+        with self._counting:
+            sums = dataclasses.replace(self._sums)
+            last = dict(self._last)
+        before, self._published = self._published, sums
+        if sums.steps == before.steps:
             return
-        self._metric("samples_per_second").set((samples - before[0]) / (seconds - before[1]))
         self._advance(self._step, "steps_total")
-        self._advance(samples, "samples_total")
-        self._advance(seconds, "step_seconds_total")
-        self._advance(self._comm_s, "communication_seconds_total")
-        for name, key in (("loss", "loss"), ("learning_rate", "lr"), ("gradient_norm", "grad_norm")):
-            if last[key] is not None:
+        self._advance(sums.step_s, "step_seconds_total")
+        if sums.sampled_s > before.sampled_s:
+            self._metric("samples_per_second").set((sums.samples - before.samples) / (sums.sampled_s - before.sampled_s))
+            self._advance(sums.samples, "samples_total")
+        if "comm_ms" in last:
+            self._advance(sums.comm_s, "communication_seconds_total")
+        for key, name in GAUGES.items():
+            if last.get(key) is not None:
                 self._metric(name).set(last[key])
+        if self._is_training:
+            return
+        if sums.step_s > before.step_s:
+            self._metric("steps_per_second").set((sums.steps - before.steps) / (sums.step_s - before.step_s))
+        for name, value in last.items():
+            if name not in ("step", "step_ms") and value is not None:
+                self._metric("logged", name).set(value)
 
     def _advance(self, total: float, *name: str) -> None:
         """Advance a counter to this total. name: the metric's name, then the values of its labels."""

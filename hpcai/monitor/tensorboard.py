@@ -8,6 +8,7 @@ import errno
 import os
 import platform
 import struct
+from collections import defaultdict
 from pathlib import Path
 from time import perf_counter, time
 from typing import Any, BinaryIO
@@ -18,10 +19,10 @@ from tensorboardX.proto.summary_pb2 import Summary
 from tensorboardX.record_writer import masked_crc32c
 
 from hpcai.core import log
-from hpcai.monitor.event import Event
+from hpcai.monitor.event import Event, is_training
 
 STEP_S = 0.1
-"""The shortest interval between two written steps; a curve would not show more. The metrics file has all steps."""
+"""The interval at which the newest value of each name is written; a curve would not show more. The metrics file has all steps."""
 
 NAMES = {
     "step": {"loss": "train/loss", "lr": "train/learning_rate", "grad_norm": "train/gradient_norm"}
@@ -30,7 +31,7 @@ NAMES = {
     | {"validation_loss": "validation/loss", "validation_accuracy": "validation/accuracy"},
     "ranks": {"waiting_share": "speed/waiting_share", "residual": "train/residual"},
 }
-"""Event kind -> key of a value -> the name of its scalar in TensorBoard."""
+"""Event kind -> key of a value -> the tag of its scalar, for hpcai.train. In other runs a logged name is its own tag."""
 
 
 class TensorBoard:
@@ -41,9 +42,13 @@ class TensorBoard:
     def __init__(self, folder: Path):
         self.folder, self._shown, self._size, self._warned = folder, 0.0, 0, False
         self._file: BinaryIO | None = None
+        self._is_training = False
+        self._unwritten: dict[str, Event] = {}
+        self._written: dict[str, str] = {}
 
     def open(self, about: dict[str, Any]) -> None:
         """Begin a file."""
+        self._is_training = is_training(about.get("options", {}))
         path = self.folder / f"events.out.tfevents.{time():.0f}.{platform.node()}"
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
@@ -57,19 +62,43 @@ class TensorBoard:
             self._write(Record(step=about["step"] + 1, session_log=SessionLog(status=SessionLog.START)))
 
     def event(self, event: Event) -> None:
-        """Write the event's numbers."""
+        """Write the event's numbers. Of a step only note them, until STEP_S have passed or another event comes."""
         if event.kind == "step":
-            if perf_counter() - self._shown < STEP_S:
-                return
-            self._shown = perf_counter()
-        named = ((name, event.values.get(key)) for key, name in NAMES.get(event.kind, {}).items())
-        if scalars := [Summary.Value(tag=name, simple_value=float(number)) for name, number in named if number is not None]:
-            self._write(Record(step=event.step, summary=Summary(value=scalars)))
+            for key in event.values:
+                self._unwritten[key] = event
+            if perf_counter() - self._shown >= STEP_S:
+                self._write_steps()
+            return
+        self._write_steps()
+        if self._is_training:
+            self._write_scalars(event.kind, event.step, event.values)
+        elif event.kind == "end" and self._written:
+            final = event.values.get("metrics", {})
+            after_steps = {name: value for name, value in final.items() if repr(value) != self._written.get(name)}
+            self._write_scalars(event.kind, event.step, after_steps)
 
     def close(self) -> None:
         """Complete the file."""
+        self._write_steps()
         if self._file is not None:
             self._file.close()
+
+    def _write_steps(self) -> None:
+        """Write the newest value of each name, under its own step."""
+        self._shown = perf_counter()
+        unwritten, self._unwritten = self._unwritten, {}
+        by_step = defaultdict[int, dict[str, Any]](dict)
+        for key, event in unwritten.items():
+            by_step[event.step][key] = event.values[key]
+            self._written[key] = repr(event.values[key])  # as text, NaN equals itself
+        for step in sorted(by_step):
+            self._write_scalars("step", step, by_step[step])
+
+    def _write_scalars(self, kind: str, step: int, values: dict[str, Any]) -> None:
+        tags = NAMES.get(kind, {}) if self._is_training else {name: name for name in values if name != "step"}
+        named = ((tag, values.get(key)) for key, tag in tags.items())
+        if scalars := [Summary.Value(tag=tag, simple_value=float(number)) for tag, number in named if number is not None]:
+            self._write(Record(step=step, summary=Summary(value=scalars)))
 
     def _write(self, record: Record) -> None:
         """Append a record: its length, the length's checksum, its content, and the content's checksum."""

@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.report.curve import LARGEST
+
 WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 480, 230, 52, 10, 10, 24
 """The size of the picture, and the margins around its axes."""
 
@@ -23,12 +25,20 @@ COLOURS = 8
 
 
 class Series(NamedTuple):
-    """A curve over steps. marked: draw the points too, if there are few."""
+    """A curve over steps. marked: draw the points too, if there are few. low, high: the range, where y is a mean of steps."""
 
     name: str
     x: np.ndarray
     y: np.ndarray
     marked: bool = False
+    low: np.ndarray | None = None
+    high: np.ndarray | None = None
+
+    def bounds(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the lowest and the highest value at each point."""
+        if self.low is None or self.high is None:
+            return self.y, self.y
+        return self.low.clip(-LARGEST, LARGEST), self.high.clip(-LARGEST, LARGEST)
 
 
 class Axis(NamedTuple):
@@ -38,17 +48,24 @@ class Axis(NamedTuple):
     ticks: Sequence[float]
 
 
-def chart(title: str, curves: Sequence[Series], unit: str = "", from_zero: bool = False) -> str:
-    """Return a figure with these curves, empty if there are no points. Values that are not finite leave gaps."""
-    curves = [curve for curve in curves if np.isfinite(curve.y).any()]
-    if not curves:
+def chart(title: str, curves: Sequence[Series], unit: str = "", from_zero: bool = False, keep_colours: bool = False) -> str:
+    """Return a figure with these curves, empty if there are no points. Values that are not finite leave gaps.
+
+    keep_colours: curves without points keep their colours, and the legend names even a single one that has some.
+    """
+    shown = {i: curve for i, curve in enumerate(curves) if np.isfinite(curve.y).any()}
+    if not shown:
         return ""
-    x, y = _axes(curves, from_zero)
-    drawn = "".join(_draw(curve, x, y, _colour(i)) for i, curve in enumerate(curves))
+    if not keep_colours:
+        curves = list(shown.values())
+        shown = dict(enumerate(curves))
+    x, y = _axes(list(shown.values()), from_zero)
+    drawn = "".join(_draw(curve, x, y, _colour(i)) for i, curve in shown.items())
     caption = f"{escape(title)}<small>{escape(unit)}</small>"
+    legend = _legend(shown) if len(curves) > 1 else ""
     return (
         f'<figure><figcaption>{caption}</figcaption><svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(title)}">'
-        f"{_grid(x, y)}{drawn}</svg>{_legend([curve.name for curve in curves])}</figure>"
+        f"{_grid(x, y)}{drawn}</svg>{legend}</figure>"
     )
 
 
@@ -56,18 +73,22 @@ def _colour(index: int) -> str:
     return f"c{index}" if index < COLOURS else "rest"
 
 
-def _legend(names: Sequence[str]) -> str:
-    if len(names) < 2:
-        return ""
-    entries = "".join(f'<span><i class="{_colour(i)}"></i>{escape(name)}</span>' for i, name in enumerate(names[:COLOURS]))
-    more = f'<span><i class="rest"></i>{len(names) - COLOURS} more</span>' if len(names) > COLOURS else ""
-    return f'<div class="legend">{entries}{more}</div>'
+def _legend(curves: dict[int, Series]) -> str:
+    """Return the legend of curves, given by the indices of their colours."""
+    entries = [f'<span><i class="{_colour(i)}"></i>{escape(curve.name)}</span>' for i, curve in curves.items() if i < COLOURS]
+    if grey := len(curves) - len(entries):
+        entries.append(f'<span><i class="rest"></i>{grey} more</span>')
+    return f'<div class="legend">{"".join(entries)}</div>'
 
 
 def _axes(curves: Sequence[Series], from_zero: bool) -> tuple[Axis, Axis]:
     last = max(float(curve.x.max()) for curve in curves)
-    values = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
+    values = np.concatenate([bound[np.isfinite(bound)] for curve in curves for bound in curve.bounds()])
     low, high = float(values.min()), float(values.max())
+    if max(-low, high) < 1 / LARGEST:
+        low = high = 0.0
+    elif math.isclose(low, high):  # a constant with errors of rounding
+        low = high
     logarithmic = not from_zero and low > 0 and high / low >= DECADE
     low, high = (min(0.0, low), high) if from_zero else (low, high)
     if not logarithmic:
@@ -106,7 +127,7 @@ def decades(low: float, high: float) -> list[float]:
     """
     powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
     factors = (1, 2, 5) if len(powers) <= 4 else (1,)
-    stride = 1 if len(powers) <= 12 else 4
+    stride = 1 if len(powers) <= 12 else 4 * math.ceil(len(powers) / 48)
     ticks = [float(f"{factor}e{power}") for power in powers if power % stride == 0 for factor in factors]
     return [value for value in ticks if low <= value <= high]
 
@@ -118,7 +139,7 @@ def tick_label(value: float) -> str:
     ('20k', '0.05', '1.5M', '1e-07')
     """
     for size, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
-        if abs(value) >= size:
+        if size <= abs(value) < 1e15:
             return f"{value / size:g}{letter}"
     return f"{value:g}"
 
@@ -133,9 +154,12 @@ def _grid(x: Axis, y: Axis) -> str:
 
 
 def _draw(curve: Series, x: Axis, y: Axis, colour: str) -> str:
-    steps, mean, low, high = downsample(curve.x, curve.y)
+    steps, mean, _, _ = downsample(curve.x, curve.y)
     svg = ""
     if len(curve.x) > POINTS:
+        lows, highs = curve.bounds()
+        _, _, low, _ = downsample(curve.x, lows)
+        _, _, _, high = downsample(curve.x, highs)
         finite = np.isfinite(low) & np.isfinite(high)
         outline = np.concatenate([steps[finite], steps[finite][::-1]]), np.concatenate([low[finite], high[finite][::-1]])
         svg = f'<path class="range {colour}" d="{_path(x.position(outline[0]), y.position(outline[1]))}Z"/>'

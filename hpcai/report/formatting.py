@@ -15,6 +15,7 @@ COLUMNS = {
     "steps": "steps done",
     "ranks": "ranks",
     "samples_per_s": "samples/s",
+    "steps_per_s": "steps/s",
     "seconds": "time",
     "joules": "energy",
     "state": "state",
@@ -38,7 +39,20 @@ def figure(name: str, value: Any) -> str:
         return f"{value:.2%}".replace("%", " %")
     if name in ("steps", "ranks", "samples_per_s"):
         return f"{value:,.0f}"
+    if name == "steps_per_s":
+        return number(value)
     return f"{value:.4g}" if isinstance(value, float) else str(value)
+
+
+def number(value: float | None) -> str:
+    """Return a logged value, about whose unit nothing is known; a dash if there is none.
+
+    >>> number(0.012346), number(123456.7), number(1e300), number(None)
+    ('0.01235', '123,457', '1e+300', '-')
+    """
+    if value is None:
+        return "-"
+    return f"{value:,.0f}" if 1e3 <= abs(value) < 1e15 else f"{value:.4g}"
 
 
 def in_two_units(seconds: float) -> str:
@@ -84,10 +98,12 @@ def comparison(runs: Sequence[RunRecord]) -> tuple[list[list[str]], int]:
     """
     varied, results = figures.differing(runs), [figures.result(run) for run in runs]
     columns = [name for name in COLUMNS if any(result[name] is not None for result in results)]
-    rows = [["run", *(name.replace("_", "-") for name in varied), *(COLUMNS[name] for name in columns)]]
+    own_names = figures.own_names(runs)
+    rows = [["run", *(name.replace("_", "-") for name in varied), *own_names, *(COLUMNS[name] for name in columns)]]
     for run, result in zip(runs, results, strict=True):
         options = [option(run.options.get(name)) for name in varied]
-        rows.append([run.name, *options, *(figure(name, result[name]) for name in columns)])
+        logged = map(number, map(run.logged.get, own_names))
+        rows.append([run.name, *options, *logged, *(figure(name, result[name]) for name in columns)])
     return rows, 1 + len(varied)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from html import escape
 from importlib import resources
 
@@ -13,7 +14,7 @@ from hpcai.report.chart import Series, chart
 from hpcai.report.reading import RunRecord
 from hpcai.report.timeline import timeline
 
-HEADLINE = ("test_accuracy", "test_loss", "loss", "steps", "samples_per_s", "seconds")
+HEADLINE = ("test_accuracy", "test_loss", "loss", "steps", "samples_per_s", "steps_per_s", "seconds")
 """The figures at the top of the page."""
 
 
@@ -39,40 +40,67 @@ def _single_run(run: RunRecord) -> str:
     reason = f": {escape(failed[-1]['message'])}" if failed and run.state == "failed" else ""
     return (
         f'<p>The run has {escape(run.state)}{reason}.</p><div class="figures">{headline}</div>'
+        f"{_logged(run)}"
         f'<h2>Curves<small>over steps</small></h2><div class="charts">{"".join(_curves([run]))}</div>'
         f"<h2>Where the time went</h2>{_budget(run)}"
         f"<h2>What happened</h2>{timeline(run)}"
         f"<h2>Machine and energy</h2>{_facts(_machine(run))}"
-        f"<h2>Options</h2>{_options(run)}"
+        f"{_options(run)}"
     )
 
 
 def _comparison(runs: Sequence[RunRecord]) -> str:
     order, criterion = figures.ranked(runs)
     rows, text_columns = formatting.comparison(order)
+    sorting = "" if criterion is None else f"The best {escape(criterion)} comes first. "
     return (
-        f"<p>The best {escape(criterion)} comes first. Options are shown where they differ.</p>{_table(rows, text_columns)}"
+        f"<p>{sorting}Options are shown where they differ.</p>{_table(rows, text_columns)}"
         f'<h2>Curves<small>over steps</small></h2><div class="charts">{"".join(_curves(order))}</div>'
     )
 
 
+def _logged(run: RunRecord) -> str:
+    """Return a table of the names that the run has logged; nothing if there are none."""
+    rows = [["name", "last", "lowest", "highest", "steps", "not finite"]]
+    for name, last in run.logged.items():
+        curve = run.curve(name)
+        values = (last, *(curve.extremes() or (None, None)))
+        rows.append([name, *map(formatting.number, values), f"{curve.count:,}", f"{curve.count - curve.finite:,}"])
+    return f"<h2>Logged values</h2>{_table(rows, 1)}" if rows[1:] else ""
+
+
 def _curves(runs: Sequence[RunRecord]) -> Iterable[str]:
     single = len(runs) == 1
+    only_training = all(run.is_training for run in runs)
+    draw = partial(chart, keep_colours=not (single or only_training))
     losses = []
     for run in runs:
-        steps = run.steps["step"], run.steps["loss"]
-        losses.append(Series("training" if single else run.name, *steps))
+        losses.append(_of_steps("training" if single else run.name, run, "loss"))
         if single:
-            losses.append(_of_events("test", run.epochs, "test_loss"))
-    yield chart("Loss", losses)
-    yield chart("Test accuracy", [_of_events("test" if single else run.name, run.epochs, "test_accuracy") for run in runs])
+            losses.append(_of_tests("test", run, "test_loss"))
+    yield draw("Loss", losses)
+    yield draw("Test accuracy", [_of_tests("test" if single else run.name, run, "test_accuracy") for run in runs])
     if not single:
-        yield chart("Test loss", [_of_events(run.name, run.epochs, "test_loss") for run in runs])
-    speeds = [Series("speed" if single else run.name, run.steps["step"], run.steps["samples_per_s"]) for run in runs]
-    yield chart("Samples a second", speeds, from_zero=True)
+        yield draw("Test loss", [_of_tests(run.name, run, "test_loss") for run in runs])
+    for name in figures.own_names(runs):
+        yield draw(name, [_of_steps(name if single else run.name, run, name) for run in runs])
+    speeds = [_of_steps("speed" if single else run.name, run, "samples_per_s") for run in runs]
+    yield draw("Samples a second", speeds, from_zero=True)
+    if not only_training:
+        yield draw("Time of a step", [_of_steps(run.name, run, "step_ms") for run in runs], "ms")
     for title, key, unit in (("Waiting for the latest rank", "waiting_share", "share of the steps' time"),
                              ("Residual of compression", "residual", "norm of the residual")):  # fmt: skip
-        yield chart(title, [_of_events(run.name, run.of("ranks"), key) for run in runs], unit, from_zero=True)
+        yield draw(title, [_of_events(run.name, run.of("ranks"), key) for run in runs], unit, from_zero=True)
+
+
+def _of_steps(name: str, run: RunRecord, key: str) -> Series:
+    bins = run.curve(key).bins
+    return Series(name, bins.step, bins.mean, marked=not run.is_training, low=bins.low, high=bins.high)
+
+
+def _of_tests(name: str, run: RunRecord, key: str) -> Series:
+    """Return a figure that training reports by epochs, and other loops in any of their steps."""
+    return _of_events(name, run.epochs, key) if run.epochs else _of_steps(name, run, key)
 
 
 def _of_events(name: str, events: Sequence[dict], key: str) -> Series:
@@ -83,11 +111,14 @@ def _of_events(name: str, events: Sequence[dict], key: str) -> Series:
 def _budget(run: RunRecord) -> str:
     spent = figures.budget(run)
     total = sum(spent) or 1.0
-    names = ("computing", "communication, with waiting", "between steps: start, evaluation, checkpoints")
-    bars = "".join(f'<i class="c{i}" style="flex:{seconds / total:.4f}"></i>' for i, seconds in enumerate(spent))
+    if figures.times_communication(run):
+        names = {0: "computing", 1: "communication, with waiting", 2: "between steps: start, evaluation, checkpoints"}
+    else:
+        names = {0: "steps", 2: "between steps: reports, checkpoints"}
+    bars = "".join(f'<i class="c{i}" style="flex:{spent[i] / total:.4f}"></i>' for i in names)
     legend = "".join(
-        f'<span><i class="c{i}"></i>{name}: {formatting.in_two_units(seconds)} ({seconds / total:.0%})</span>'
-        for i, (name, seconds) in enumerate(zip(names, spent, strict=True))
+        f'<span><i class="c{i}"></i>{name}: {formatting.in_two_units(spent[i])} ({spent[i] / total:.0%})</span>'
+        for i, name in names.items()
     )
     return f'<div class="budget">{bars}</div><div class="legend">{legend}</div>'
 
@@ -106,9 +137,11 @@ def _machine(run: RunRecord) -> dict[str, str]:
 
 
 def _options(run: RunRecord) -> str:
+    if not run.options:
+        return ""
     changed = {name: formatting.option(value) for name, value in figures.changed(run).items()}
     every = {name: formatting.option(value) for name, value in run.options.items()}
-    return f"{_facts(changed)}<details><summary>All options</summary>{_facts(every)}</details>"
+    return f"<h2>Options</h2>{_facts(changed)}<details><summary>All options</summary>{_facts(every)}</details>"
 
 
 def _facts(facts: dict[str, str]) -> str:

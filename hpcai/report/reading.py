@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from array import array
+import math
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,26 +12,47 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.errors import DataError
+from hpcai.monitor.event import is_training
 from hpcai.monitor.journal import FORMAT
+from hpcai.report.curve import Curve
 from hpcai.train.options.options import RENAMED
 
 METRICS, EVENTS, SUMMARY = "metrics.jsonl", "events.jsonl", "summary.json"
 
 COLUMNS = ("step", "loss", "samples_per_s", "step_ms", "comm_ms")
-"""The fields that are read from each step's record."""
+"""The fields that are read from each step of hpcai.train. Of other runs all fields are read."""
+
+MAX_NAMES = 1000
+"""The most names in a metrics file. One start of a run logs a tenth of that at most."""
+
+CHUNK_BYTES = 1 << 19
+"""How much of the metrics is parsed at once."""
+
+
+class Throughput(NamedTuple):
+    """The samples of the steps that tell their speed. The timed ones are without the very first step, which loads kernels."""
+
+    samples: float = 0.0
+    timed_samples: float = 0.0
+    timed_s: float = 0.0
 
 
 class RunRecord(NamedTuple):
     """The records of a run.
 
-    steps: an array for each of COLUMNS, NaN where a value is missing. events: as in events.jsonl. summary: empty unless the run
-    has ended successfully.
+    steps: a curve for each field of the metrics. events: as in events.jsonl. summary: empty unless a start of the run has ended
+    successfully.
     """
 
     name: str
-    steps: dict[str, np.ndarray]
+    steps: dict[str, Curve]
     events: list[dict[str, Any]]
     summary: dict[str, Any]
+    throughput: Throughput = Throughput()
+
+    def curve(self, name: str) -> Curve:
+        """Return the curve of a field; it is empty if no step has the field."""
+        return self.steps.get(name) or Curve()
 
     def of(self, kind: str) -> list[dict[str, Any]]:
         """Return the events of a kind."""
@@ -41,7 +63,23 @@ class RunRecord(NamedTuple):
         """The options of the run's last start."""
         begun = self.of("begin")
         options = dict(begun[-1]["options"] if begun else self.summary.get("options", {}))
-        return {RENAMED.get(name, name): value for name, value in options.items()}
+        return {RENAMED.get(name, name): value for name, value in options.items()} if is_training(options) else options
+
+    @property
+    def is_training(self) -> bool:
+        """Whether hpcai.train made the run. If the record of its start is gone, as after logrotate, its steps tell."""
+        if self.options or self.of("begin"):
+            return is_training(self.options)
+        return "comm_ms" in self.steps
+
+    @property
+    def logged(self) -> dict[str, float]:
+        """The last value of each name that the run's loop has logged, in its steps or after them. Training logs none."""
+        if self.is_training:
+            return {}
+        last = {name: curve.last for name, curve in self.steps.items() if name not in ("step", "step_ms")}
+        final = self.summary.get("metrics", {}) if self.state == "ended" else {}  # else the summary is of an earlier start
+        return last | {name: _number(value, self.summary, f"metrics.{name}") for name, value in final.items()}
 
     @property
     def epochs(self) -> list[dict[str, Any]]:
@@ -77,7 +115,7 @@ def _is_run(folder: Path) -> bool:
 
 def read(folder: Path) -> RunRecord:
     """Read a run. Raises: DataError for damaged files, and if its metrics are missing; OSError."""
-    events = list(_records(folder / EVENTS)) if (folder / EVENTS).is_file() else []
+    events = list(_events(folder / EVENTS)) if (folder / EVENTS).is_file() else []
     events = [event for event in events if {"kind", "at", "step"} <= event.keys()]
     run = RunRecord(str(folder), {}, events, _summary(folder / SUMMARY))
     if newer := [
@@ -85,17 +123,78 @@ def read(folder: Path) -> RunRecord:
     ]:
         raise DataError(f"{folder} was written by a newer version of hpcai: its files have format {newer[0]}; update hpcai")
     try:
-        metrics = Path(run.options.get("metrics_file") or folder / METRICS)
+        last_start = (run.of("begin") or [{}])[-1]
+        metrics = Path(last_start.get("metrics_file") or run.options.get("metrics_file") or folder / METRICS)
     except (LookupError, TypeError, ValueError):
         raise DataError(f"{folder} is damaged: its {EVENTS} or {SUMMARY} has no options") from None
     if not metrics.is_file():
         raise DataError(f"{folder} has no {METRICS}" if metrics.parent == folder else f"{metrics}, the run's metrics, is missing")
-    columns = {name: array("d") for name in COLUMNS}  # a list would take four times the memory
-    for record in _records(metrics):
-        for name, values in columns.items():
-            value = record.get(name)
-            values.append(value if isinstance(value, float) or (isinstance(value, int) and abs(value) < 2**63) else np.nan)
-    return run._replace(steps={name: np.array(values, np.float64) for name, values in columns.items()})
+    steps, throughput = _read_metrics(metrics, COLUMNS if run.is_training else None)
+    return run._replace(steps=steps, throughput=throughput)
+
+
+def _read_metrics(path: Path, wanted: Sequence[str] | None) -> tuple[dict[str, Curve], Throughput]:
+    """Return the curves of the wanted fields (None: of all), and the throughput. Raises: DataError for a damaged file."""
+    curves = defaultdict[str, Curve](Curve)
+    totals = np.zeros(len(Throughput._fields))
+    lines = 0
+    for records in _chunks(path):
+        columns = _columns(records, wanted)
+        if len(curves.keys() | columns.keys()) > MAX_NAMES:
+            raise DataError(f"expected at most {MAX_NAMES:,} names in {path}, got more; give a name to a quantity, not to a step")
+        steps, speed, step_ms = (_dense(columns.get(name), len(records)) for name in ("step", "samples_per_s", "step_ms"))
+        for name, column in columns.items():
+            curves[name].extend(steps[column.rows], column.values)
+        totals += _throughput(speed, step_ms / 1e3, untimed=0 if lines else 1)
+        lines += len(records)
+    if lines == 1:
+        totals = np.array(_throughput(speed, step_ms / 1e3, untimed=0))
+    return dict(curves), Throughput(*totals.tolist())
+
+
+def _throughput(speed: np.ndarray, seconds: np.ndarray, untimed: int) -> Throughput:
+    """Return the throughput of steps. untimed: how many of the first do not count for the speed."""
+    is_known = np.isfinite(speed) & np.isfinite(seconds)
+    seconds = np.where(is_known, seconds, 0.0)
+    samples = np.where(is_known, speed, 0.0) * seconds
+    return Throughput(samples.sum(), samples[untimed:].sum(), seconds[untimed:].sum())
+
+
+class _Column(NamedTuple):
+    """A field of some records. rows: the indices of those that have it."""
+
+    rows: np.ndarray
+    values: np.ndarray
+
+
+def _columns(records: Sequence[dict[str, Any]], wanted: Sequence[str] | None) -> dict[str, _Column]:
+    rows_by_name = defaultdict[str, list[int]](list)
+    for row, record in enumerate(records):
+        for name in wanted or record:
+            rows_by_name[name].append(row)
+    rows_by_name.pop("not_finite", None)
+    columns = {}
+    for name, rows in rows_by_name.items():
+        values = [value if type(value := records[row].get(name)) is float else _number(value, records[row], name) for row in rows]
+        columns[name] = _Column(np.array(rows), np.array(values, np.float64))
+    return columns
+
+
+def _dense(column: _Column | None, length: int) -> np.ndarray:
+    """Return a value for each record, NaN where the field is missing."""
+    values = np.full(length, np.nan)
+    if column is not None:
+        values[column.rows] = column.values
+    return values
+
+
+def _number(value: Any, record: dict[str, Any], path: str) -> float:
+    """Return a value of a record as a number, NaN if it is none. path: its name in the record's "not_finite"."""
+    if isinstance(value, float) or (isinstance(value, int) and abs(value) < 2**63):
+        return value
+    not_finite = record.get("not_finite")
+    spelled = not_finite.get(path) if isinstance(not_finite, dict) else None
+    return float(spelled) if spelled in ("inf", "-inf") else math.nan
 
 
 def _summary(path: Path) -> dict[str, Any]:
@@ -108,16 +207,50 @@ def _summary(path: Path) -> dict[str, Any]:
     return summary
 
 
-def _records(path: Path) -> Iterator[dict[str, Any]]:
-    """Yield the objects of a JSON Lines file. Skip an incomplete last line, since the run may be writing it."""
+def _events(path: Path) -> Iterator[dict[str, Any]]:
+    """Yield the events. Skip a line that a start left incomplete, which is the last one or comes before the next start."""
+    damaged = 0
     with path.open("rb") as file:
         for number, line in enumerate(file, 1):
             if not line.endswith(b"\n"):
-                return
-            try:
-                record = json.loads(line)
-            except (ValueError, RecursionError):
-                record = None
-            if not isinstance(record, dict):
-                raise DataError(f"line {number} of {path} is damaged: it is no JSON object")
-            yield record
+                break
+            event = _parse(line)
+            if damaged and not (isinstance(event, dict) and event.get("kind") == "begin"):
+                break
+            damaged = 0 if isinstance(event, dict) else number
+            if not damaged:
+                yield event
+    if damaged:
+        raise _damaged(path, damaged)
+
+
+def _chunks(path: Path) -> Iterator[list[dict[str, Any]]]:
+    """Yield the objects of a JSON Lines file in lists. Skip an incomplete last line, since the run may be writing it."""
+    before = 0
+    with path.open("rb") as file:
+        is_at_end = False
+        while not is_at_end and (lines := file.readlines(CHUNK_BYTES)):
+            is_at_end = not lines[-1].endswith(b"\n")
+            if is_at_end:
+                lines.pop()
+            records = _parse(b"[" + b",".join(lines) + b"]")  # faster than a call for each line
+            if records is None or len(records) != len(lines):
+                records = [_parse(line) for line in lines]
+            for number, record in enumerate(records, before + 1):
+                if not isinstance(record, dict):
+                    raise _damaged(path, number)
+            before += len(lines)
+            if records:
+                yield records
+
+
+def _parse(text: bytes) -> Any:
+    """Return the value of a JSON text; None if it is damaged."""
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        return None
+
+
+def _damaged(path: Path, line: int) -> DataError:
+    return DataError(f"line {line} of {path} is damaged: it is no JSON object")

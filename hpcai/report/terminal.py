@@ -6,9 +6,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.core.text import printable
+from hpcai.core.text import counted, printable
 from hpcai.report import figures, formatting
 from hpcai.report.chart import downsample
+from hpcai.report.curve import Curve
 from hpcai.report.reading import RunRecord
 from hpcai.report.timeline import LANES
 
@@ -30,16 +31,30 @@ def _single_run(run: RunRecord) -> str:
         for name in formatting.COLUMNS
         if results[name] is not None and name != "joules"
     ]
-    rows = [(name or "the run has", value) for name, value in rows]
-    rows.append(("loss", sparkline(run.steps["loss"])))
-    rows.append(("speed", sparkline(run.steps["samples_per_s"])))
-    spans = zip(("computing", "communication", "between steps"), spent, strict=True)
-    rows.append(("time went to", ", ".join(f"{name} {seconds / total:.0%}" for name, seconds in spans)))
+    if run.is_training:
+        rows.append(("loss", sparkline(run.curve("loss").bins.mean)))
+        rows.append(("speed", sparkline(run.curve("samples_per_s").bins.mean)))
+    rows += [(name, _describe_logged(run.curve(name), last)) for name, last in run.logged.items()]
+    if figures.times_communication(run):
+        spans = {"computing": spent.computing, "communication": spent.communication, "between steps": spent.between}
+    else:
+        spans = {"steps": spent.computing, "between steps": spent.between}
+    rows.append(("time went to", ", ".join(f"{name} {seconds / total:.0%}" for name, seconds in spans.items())))
     rows += [(LANES[kind][0], str(len(run.of(kind)))) for kind in ("recovery", "checkpoint") if run.of(kind)]
     rows += [("failure", event["message"]) for event in run.of("failure")[-1:]]
     rows.append(("energy", formatting.energy(figures.energy_of(run))))
+    rows = [(printable(name), value) for name, value in rows]
     width = max(len(name) for name, _ in rows)
     return "\n".join([printable(run.name), *(f"  {name:<{width}}  {printable(value)}" for name, value in rows)])
+
+
+def _describe_logged(curve: Curve, last: float) -> str:
+    """Describe a logged name by its curve, if it has one, and its last value."""
+    parts = [sparkline(curve.bins.mean)] if curve.finite > 1 else []
+    parts.append(f"last {formatting.number(last)}")
+    if not_finite := curve.count - curve.finite:
+        parts.append(f"not finite in {counted(not_finite, 'step')}")
+    return "; ".join(parts)
 
 
 def sparkline(values: np.ndarray) -> str:
@@ -54,7 +69,7 @@ def sparkline(values: np.ndarray) -> str:
         return "-"
     low, high = float(finite.min()), float(finite.max())
     heights = [-1 if not np.isfinite(point) else round((point - low) / ((high - low) or 1.0) * (len(BARS) - 1)) for point in mean]
-    first, last = (f"{point:,.0f}" if abs(point) >= 1e3 else f"{point:.4g}" for point in (finite[0], finite[-1]))
+    first, last = formatting.number(finite[0]), formatting.number(finite[-1])
     return f"{''.join(' ' if height < 0 else BARS[height] for height in heights)}  {first} to {last}"
 
 
@@ -63,4 +78,4 @@ def _comparison(runs: Sequence[RunRecord]) -> str:
     rows = [[printable(cell) for cell in row] for row in formatting.comparison(order)[0]]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-    return "\n".join([*lines, f"sorted by {criterion}"])
+    return "\n".join(lines if criterion is None else [*lines, f"sorted by {criterion}"])

@@ -29,7 +29,7 @@ def timeline(run: RunRecord) -> str:
     if not run.events:
         return "<p>There is no events.jsonl in its folder.</p>"
     begin = run.events[0]["at"]
-    length = max(run.events[-1]["at"] - begin, 1e-9)
+    length = max(run.events[-1]["at"] - begin, 0.0)
     lanes = [kind for kind in LANES if run.of(kind)]
     drawn = []
     for i, kind in enumerate(lanes):
@@ -37,7 +37,7 @@ def timeline(run: RunRecord) -> str:
         events = run.of(kind)
         drawn.append(f'<path class="grid" d="M{LEFT} {y}H{WIDTH}"/><text x="0" y="{y + 4}">{name}, {len(events):,}</text>')
         for event in events[:: -(-len(events) // MAX_MARKS)]:
-            x = LEFT + 6 + (event["at"] - begin) / length * (WIDTH - LEFT - 12)
+            x = LEFT + 6 + (event["at"] - begin) / (length or 1.0) * (WIDTH - LEFT - 12)
             drawn.append(
                 f'<circle class="{colour}" cx="{x:.1f}" cy="{y}" r="4"><title>{escape(describe(event, begin))}</title></circle>'
             )

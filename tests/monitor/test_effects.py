@@ -12,7 +12,7 @@ from hpcai.monitor.event import Event, Wait
 pytest.importorskip("prometheus_client")
 from hpcai.monitor.prometheus import Prometheus
 from tests.command import wait_for
-from tests.monitor.test_prometheus import numbers
+from tests.monitor.test_prometheus import ABOUT, numbers
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -21,7 +21,7 @@ def test_every_metric_has_its_own_number(tmp_path, monkeypatch):
     """All numbers differ, so none can stand for another."""
     monkeypatch.setattr("hpcai.monitor.prometheus.WRITE_S", 3600)
     sink = Prometheus("a", tmp_path / "a.prom", None, lambda: Wait(31.0, [5]))
-    sink.open({"step": 100, "ranks": 4, "options": {}})
+    sink.open(ABOUT)
     wait_for((tmp_path / "a.prom").exists)  # now its thread sleeps
     step = {"loss": 0.5, "lr": 0.125, "grad_norm": 3.25, "samples_per_s": 1000.0, "step_ms": 500.0, "comm_ms": 100.0, "epoch": 1}
     sink.event(Event("step", 101, step | {"loss": 9.0}))
@@ -67,7 +67,7 @@ def test_every_metric_has_its_own_number(tmp_path, monkeypatch):
             "failed NonFiniteError": 1,
         }
     )
-    known = {name.removeprefix("hpcai_train_") for name in metrics.TRAINING}
+    known = {name.removeprefix("hpcai_train_") for name in metrics.TRAINING} - {"logged", "steps_per_second"}
     assert known == {name.partition(" ")[0] for name in exported} | {"checkpoint_timestamp_seconds", "updated_timestamp_seconds"}
 
 

@@ -1,5 +1,6 @@
 """What a run tells Prometheus: the file, the port, and what is left of both when it ends."""
 
+import math
 import re
 import shutil
 import socket
@@ -23,7 +24,7 @@ from hpcai.monitor import prometheus
 from hpcai.monitor.prometheus import Prometheus
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-ABOUT = {"step": 100, "ranks": 4, "options": {}}
+ABOUT = {"step": 100, "ranks": 4, "options": {"mesh": None, "zero": 0}}
 STEP = {"loss": 0.5, "lr": 0.1, "grad_norm": None, "samples_per_s": 1000.0, "step_ms": 500.0, "comm_ms": 100.0, "epoch": 1}
 RANKS = {"waiting_share": 0.1, "late_rank": 1, "waited_s": [2.0, 1.0], "residual": None, "free_bytes": 10}
 LINE = re.compile(r"hpcai_train_(\w+)\{(.*)\} (\S+)")
@@ -203,3 +204,38 @@ def test_a_full_queue_of_steps_is_counted_without_the_thread(monkeypatch):
     assert not sink._steps
     sink._publish()
     assert numbers(sink._exposition.page().decode())["samples_total"] == 3 * 500
+
+
+def own_loop(*steps):
+    """Return the page of metrics after steps of half a second that log these values."""
+    sink = Prometheus("run", None, None, lambda: Wait(0.0, ()))
+    for number, logged in enumerate(steps, 1):
+        sink.event(Event("step", number, {"step": number, **logged, "step_ms": 500.0}))
+    sink._publish()
+    return sink._exposition.page().decode()
+
+
+def test_a_loop_of_ones_own_has_its_names_as_labels_and_nothing_that_it_did_not_tell():
+    page = own_loop({"eval/recall@5": 0.75, "loss": 3.0}, {"loss": math.inf}, {"epoch": 2.0}, {})
+    assert {name: value for name, value in numbers(page).items() if "_created" not in name} == {
+        "steps_total": 4,
+        "step_seconds_total": 2,
+        "steps_per_second": 2,
+        "loss": math.inf,
+        "logged loss": math.inf,
+        "logged eval/recall@5": 0.75,
+        "logged epoch": 2,
+    }
+
+
+def test_a_logged_speed_counts_for_its_own_steps_and_only_if_it_is_one():
+    wrong = [{"samples_per_s": value, "comm_ms": value} for value in (math.nan, math.inf, -5.0)]
+    exported = numbers(own_loop({"samples_per_s": 100.0, "comm_ms": 250.0}, {}, *wrong))
+    assert [exported[name] for name in ("samples_per_second", "samples_total", "communication_seconds_total")] == [100, 50, 0.25]
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="there is no promtool (Debian: prometheus)")
+def test_promtool_reads_any_logged_name():
+    page = own_loop({"1st/a.b@c-d": math.nan, 'a"} 1\n\\': -math.inf})
+    done = subprocess.run(["promtool", "check", "metrics"], input=page, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout + done.stderr, page.count("hpcai_train_logged{")) == (0, "", 2)

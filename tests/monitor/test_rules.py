@@ -53,6 +53,16 @@ FAULTS = {
     "another error": ("HpcaiRunFailed", GONE | {'hpcai_train_failed{error="RanksLost"}': then(None, 1)}),
     "the run is killed": ("HpcaiRunGone", GONE),
     "throughput falls by 30 %": ("HpcaiSlower", {"hpcai_train_samples_per_second": then(1000, 700)}),
+    "a logged loss is NaN": ("HpcaiLossNotFinite", {'hpcai_train_logged{name="loss"}': then(0.5, float("nan"))}),
+    "a logged loss is infinite": ("HpcaiLossNotFinite", {'hpcai_train_logged{name="loss"}': then(-0.5, float("inf"))}),
+    "a loop without samples slows by 30 %": (
+        "HpcaiStepsSlower",
+        {"hpcai_train_steps_per_second": then(1000, 700), "hpcai_train_samples_per_second": then(None, None)},
+    ),
+    "a loop with samples slows by 30 %": (
+        "HpcaiSlower",
+        {"hpcai_train_steps_per_second": then(10, 7), "hpcai_train_samples_per_second": then(1000, 700)},
+    ),
     "a straggler": ("HpcaiStraggler", {"hpcai_train_waiting_share": then(0.05, 0.4)}),
     "a silent rank": (
         "HpcaiRankSilent",

@@ -1,12 +1,16 @@
 """Event files have the curves of a run, and a resumed run hides what it repeats."""
 
+import math
 import resource
 
+import numpy as np
 import pytest
 
 pytest.importorskip("tensorboardX")
 from tensorboardX.proto import event_pb2
 
+import hpcai
+from hpcai.comm import threads
 from hpcai.monitor import tensorboard
 from hpcai.monitor.event import Event
 from hpcai.monitor.tensorboard import TensorBoard
@@ -55,7 +59,7 @@ def test_a_file_that_cannot_be_created_does_not_end_the_run(tmp_path, capsys):
 def test_scalars_are_those_of_the_events(tmp_path, monkeypatch):
     monkeypatch.setattr(tensorboard, "STEP_S", 0.0)
     sink = TensorBoard(tmp_path)
-    sink.open({"step": 10})
+    sink.open({"step": 10, "options": {"mesh": None, "zero": 0}})
     sink.event(Event("step", 11, STEP))
     sink.event(Event("epoch", 12, {"test_loss": 0.25, "test_accuracy": None}))
     sink.close()
@@ -63,5 +67,25 @@ def test_scalars_are_those_of_the_events(tmp_path, monkeypatch):
     scalars = {value.tag: (event.step, value.simple_value) for event in events for value in event.summary.value}
     assert scalars["train/loss"] == (11, 0.5)
     assert scalars["test/loss"] == (12, 0.25)
-    assert not {"train/gradient_norm", "test/accuracy"} & scalars.keys()
+    assert not {"train/gradient_norm", "test/accuracy", "epoch", "loss"} & scalars.keys()
     assert any(event.session_log.status == event_pb2.SessionLog.START and event.step == 11 for event in events)
+
+
+def test_a_fast_loop_keeps_the_last_value_of_each_name_under_its_own_step(tmp_path, monkeypatch):
+    monkeypatch.setattr(tensorboard, "STEP_S", math.inf)
+    with hpcai.Run(tmp_path, threads.alone(), tensorboard=True, quiet=True) as run:
+        run.track(count=np.zeros(1))
+        for step in run.steps(50):
+            run.log(epoch=step // 10, loss=1e300, **{"train/loss": math.nan})
+            if step == 6:
+                run.log(**{"eval/recall@5": 0.75})
+        run.log(score=2.0)
+    events = list(records(tmp_path / "tensorboard"))
+    scalars = [(value.tag, event.step, str(value.simple_value)) for event in events for value in event.summary.value]
+    assert [scalar for scalar in scalars if scalar[0] != "step_ms"] == [
+        ("eval/recall@5", 7, "0.75"),
+        ("epoch", 50, "4.0"),
+        ("loss", 50, "inf"),
+        ("train/loss", 50, "nan"),
+        ("score", 50, "2.0"),
+    ]

@@ -11,6 +11,8 @@ from hpcai.report import chart, figures, page, reading
 from hpcai.report.__main__ import main
 
 HOUR = 3600
+TRAINING = {"mesh": None, "zero": 0}
+"""Options that mark a run of hpcai.train."""
 
 
 def record(folder, steps, events, summary=None):
@@ -44,12 +46,12 @@ def twice(tmp_path):
         tmp_path / "twice",
         steps,
         [
-            begin | {"at": 1000.0, "step": 0, "ranks": 4, "options": {"lr": 0.1, "carbon_intensity": 100.0}},
+            begin | {"at": 1000.0, "step": 0, "ranks": 4, "options": TRAINING | {"lr": 0.1, "carbon_intensity": 100.0}},
             epoch(1, 1008.0, 4, 0.9, 0.5),
             {"kind": "checkpoint", "at": 1009.0, "step": 5, "saved": 4},
             energy(1010.0, 4, 100.0, 20.0),
             energy(1020.0, 5, 200.0, 40.0),
-            begin | {"at": 1000.0 + HOUR, "step": 4, "ranks": 2, "options": {"lr": 0.1, "carbon_intensity": 500.0}},
+            begin | {"at": 1000.0 + HOUR, "step": 4, "ranks": 2, "options": TRAINING | {"lr": 0.1, "carbon_intensity": 500.0}},
             epoch(1, 1005.0 + HOUR, 4, 0.8, 0.625),
             {"kind": "recovery", "at": 1006.0 + HOUR, "step": 6, "lost": [1], "of": 3, "ranks": 2, "seconds": 0.25},
             epoch(2, 1030.0 + HOUR, 8, 0.7, 0.75),
@@ -122,7 +124,7 @@ def test_a_page_shows_the_same(twice, tmp_path, capsys):
 
 
 def test_energy_that_one_start_did_not_measure_is_not_measured(tmp_path, capsys):
-    begin = {"kind": "begin", "step": 0, "ranks": 1, "options": {}}
+    begin = {"kind": "begin", "step": 0, "ranks": 1, "options": TRAINING}
     unknown = {"kind": "ranks", "at": 2.0, "step": 1, "energy": {"not_measured": "no counters"}}
     run = record(
         tmp_path / "a", [step(1, 1.0, 1.0)], [begin | {"at": 1.0}, unknown, begin | {"at": 3.0}, energy(4.0, 1, 5.0, 5.0)]
@@ -135,7 +137,7 @@ def several(folder, figure):
     """Runs whose names are in another order than their figures; one has no epoch yet, one is an earlier run set aside."""
     for name, value in (("a", 0.2), ("b", 0.9), ("c", None), ("d", 0.5), ("previous-1", 0.99)):
         epochs = [epoch(1, 2.0, 1, value, None) | {figure: value}] if value else []
-        options = {"lr": 1.0 if value is None else value, "hidden": [8, 4], "run_dir": name}
+        options = TRAINING | {"lr": 1.0 if value is None else value, "hidden": [8, 4], "run_dir": name}
         begin = {"kind": "begin", "at": 1.0, "step": 0, "ranks": 1, "options": options}
         record(folder / name, [step(1, 1.0, 1.0)], [begin, *epochs])
     return str(folder)
@@ -162,14 +164,14 @@ def test_metrics_that_lie_elsewhere_are_read(tmp_path):
     folder = tmp_path / "run"
     record(folder, [step(1, 1.0, 1.0)], [begin])
     (folder / "metrics.jsonl").rename(tmp_path / "far.jsonl")
-    assert reading.read(folder).steps["loss"].tolist() == [1.0]
+    assert reading.read(folder).steps["loss"].bins.mean.tolist() == [1.0]
 
 
 def test_options_are_listed_if_they_are_not_the_default(tmp_path):
     options = {"lr": 0.5, "hidden": [512, 256], "channels": [8], "seed": 0, "batch": 64, "run_dir": "x", "plot": True}
-    run = reading.RunRecord("a", {}, [{"kind": "begin", "options": options}], {})
+    run = reading.RunRecord("a", {}, [{"kind": "begin", "options": TRAINING | options}], {})
     assert figures.changed(run) == {"lr": 0.5, "channels": (8,), "batch": 64}
-    other = reading.RunRecord("b", {}, [{"kind": "begin", "options": options | {"seed": 1, "run_dir": "y"}}], {})
+    other = reading.RunRecord("b", {}, [{"kind": "begin", "options": TRAINING | options | {"seed": 1, "run_dir": "y"}}], {})
     assert figures.differing([run, other]) == ["seed"]
 
 

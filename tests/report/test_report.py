@@ -109,7 +109,7 @@ def test_a_run_that_goes_on_or_failed_has_a_report(runs, tmp_path, capsys):
     with (folder / "metrics.jsonl").open("a") as file:
         file.write('{"step": 13, "lo')
     assert reading.read(folder).state == "not ended"
-    assert len(reading.read(folder).steps["step"]) == 12
+    assert reading.read(folder).steps["step"].count == 12
     failure = {"kind": "failure", "at": 2e9, "step": 12, "error": "NonFiniteError", "message": "the loss became nan <b>"}
     (folder / "events.jsonl").write_text("".join(events[:-1]) + json.dumps(failure) + "\n")
     assert main([str(folder), "--text"]) == 0
@@ -192,6 +192,6 @@ def test_a_long_run_keeps_its_peaks_on_a_small_page(runs, tmp_path):
             file.write(f'{{"step": {step}, "loss": {50.0 if step == 20_000 else 1 + math.sin(step) / 9}}}\n')
     assert main([str(folder)]) == 0
     assert (folder / "report.html").stat().st_size < 300_000
-    x, mean, low, high = downsample(np.arange(30_000.0), reading.read(folder).steps["loss"])
+    x, mean, low, high = downsample(np.arange(30_000.0), reading.read(folder).steps["loss"].bins.mean)
     assert len(x) == len(mean) <= 400
     assert (high.max(), low.min()) == (50.0, pytest.approx(1 - 1 / 9, abs=1e-3))

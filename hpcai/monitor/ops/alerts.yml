@@ -1,4 +1,4 @@
-# Alerts and recorded series for runs of hpcai.train and for hpcai.serve. Prometheus reads this file by `rule_files`.
+# Alerts and recorded series for runs and for hpcai.serve. Prometheus reads this file by `rule_files`.
 # Thresholds are for runs of hours on a cluster of one's own; change them here.
 # An alert fires at the latest at the second evaluation after its cause shows in the metrics.
 
@@ -16,6 +16,15 @@ groups:
         annotations:
           summary: "{{ $labels.run }} ended: a loss or gradient was NaN or infinite"
           description: "Its last line on stderr names the layer and the last good checkpoint. Try a smaller --lr or --clip-norm 1."
+
+      # A loop of your own goes on with such a loss. NaN and infinity are the numbers whose product with 0 is not 0.
+      - alert: HpcaiLossNotFinite
+        expr: hpcai_train_logged{name="loss"} * 0 != 0 and on (instance, run) run:hpcai_train_alive
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.run }} goes on with a loss that is NaN or infinite"
+          description: "Stop it before new checkpoints replace the good ones. metrics.jsonl shows the first such step."
 
       - alert: HpcaiRunFailed
         expr: hpcai_train_failed{error!="NonFiniteError"} == 1 and on (instance, run) hpcai_train_updated_timestamp_seconds > time() - 3600
@@ -57,6 +66,17 @@ groups:
         annotations:
           summary: "{{ $labels.run }} makes {{ $value | humanize }} samples a second, over a quarter fewer than in the hour before"
           description: "Look at communication, waiting, and what else runs on its machines."
+
+      - alert: HpcaiStepsSlower
+        expr: >-
+          hpcai_train_steps_per_second < 0.75 * quantile_over_time(0.5, hpcai_train_steps_per_second[1h] offset 5m)
+          and on (instance, run) run:hpcai_train_alive
+          unless on (instance, run) hpcai_train_samples_per_second
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.run }} makes {{ $value | humanize }} steps a second, over a quarter fewer than in the hour before"
+          description: "Look at what else runs on its machines."
 
       - alert: HpcaiCheckpointOld
         expr: time() - hpcai_train_checkpoint_timestamp_seconds > 3600 and on (instance, run) run:hpcai_train_alive
