@@ -99,7 +99,8 @@ def comparison(runs: Sequence[RunRecord]) -> tuple[list[list[str]], int]:
     varied, results = figures.differing(runs), [figures.result(run) for run in runs]
     columns = [name for name in COLUMNS if any(result[name] is not None for result in results)]
     own_names = figures.own_names(runs)
-    rows = [["run", *(name.replace("_", "-") for name in varied), *own_names, *(COLUMNS[name] for name in columns)]]
+    labels = [f"last {name}" for name in own_names] + [COLUMNS[name] for name in columns]
+    rows = [["run", *(name.replace("_", "-") for name in varied), *labels]]
     for run, result in zip(runs, results, strict=True):
         options = [option(run.options.get(name)) for name in varied]
         logged = map(number, map(run.logged.get, own_names))

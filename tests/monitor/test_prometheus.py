@@ -24,7 +24,7 @@ from hpcai.monitor import prometheus
 from hpcai.monitor.prometheus import Prometheus
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-ABOUT = {"step": 100, "ranks": 4, "options": {"mesh": None, "zero": 0}}
+ABOUT = {"step": 100, "ranks": 4, "options": {"mesh": "dp=4", "zero": 0}}
 STEP = {"loss": 0.5, "lr": 0.1, "grad_norm": None, "samples_per_s": 1000.0, "step_ms": 500.0, "comm_ms": 100.0, "epoch": 1}
 RANKS = {"waiting_share": 0.1, "late_rank": 1, "waited_s": [2.0, 1.0], "residual": None, "free_bytes": 10}
 LINE = re.compile(r"hpcai_train_(\w+)\{(.*)\} (\S+)")

@@ -90,7 +90,7 @@ def sink(tmp_path):
 
     (tmp_path / "textfiles").mkdir()
     prometheus = Prometheus("/runs/a", tmp_path / "textfiles" / "a.prom", ("127.0.0.1", *free_ports(1)), lambda: Wait(0.0, ()))
-    prometheus.open({"step": 0, "ranks": 2, "options": {}})
+    prometheus.open({"step": 0, "ranks": 2, "options": {}})  # not hpcai.train, so that it has logged values too
     yield prometheus
     prometheus.close()
 

@@ -59,7 +59,7 @@ def test_a_file_that_cannot_be_created_does_not_end_the_run(tmp_path, capsys):
 def test_scalars_are_those_of_the_events(tmp_path, monkeypatch):
     monkeypatch.setattr(tensorboard, "STEP_S", 0.0)
     sink = TensorBoard(tmp_path)
-    sink.open({"step": 10, "options": {"mesh": None, "zero": 0}})
+    sink.open({"step": 10, "options": {"mesh": "dp=4", "zero": 0}})
     sink.event(Event("step", 11, STEP))
     sink.event(Event("epoch", 12, {"test_loss": 0.25, "test_accuracy": None}))
     sink.close()

@@ -9,9 +9,10 @@ import pytest
 
 from hpcai.report import chart, figures, page, reading
 from hpcai.report.__main__ import main
+from hpcai.train.options.options import Options
 
 HOUR = 3600
-TRAINING = {"mesh": None, "zero": 0}
+TRAINING = {"mesh": Options.mesh, "zero": Options.zero}
 """Options that mark a run of hpcai.train."""
 
 

@@ -137,7 +137,7 @@ def test_loops_are_compared_with_training_by_the_names_that_they_share(tmp_path,
     own(tmp_path / "better", [{"test_loss": 0.25, "reward": 7.0}, {}])
     own(tmp_path / "diverged", [{"test_loss": math.nan}])
     head, *rows, by = [re.split(r"\s{2,}", line) for line in text_of(capsys, tmp_path).splitlines()]
-    assert head[:3] == ["run", "reward", "test loss"]
+    assert head[:3] == ["run", "last reward", "test loss"]
     assert [[row[0].rpartition("/")[2], *row[1:3]] for row in rows] == [
         ["better", "7", "0.25"],
         ["trained", "-", "0.5"],
@@ -153,8 +153,8 @@ def test_loops_are_compared_with_training_by_the_names_that_they_share(tmp_path,
 def test_loops_without_a_loss_keep_their_order_and_show_their_own_options(tmp_path, capsys):
     for name, seed in (("b", 0), ("a", 1)):
         own(tmp_path / name, [{"reward": 1.0}], [BEGIN | {"options": {"seed": seed, "env": "pole"}}])
-    rows = [line.split()[:3] for line in text_of(capsys, tmp_path / "b", tmp_path / "a").splitlines()]
-    assert rows == [["run", "seed", "reward"], [str(tmp_path / "b"), "0", "1"], [str(tmp_path / "a"), "1", "1"]]
+    rows = [re.split(r"\s{2,}", line)[:3] for line in text_of(capsys, tmp_path / "b", tmp_path / "a").splitlines()]
+    assert rows == [["run", "seed", "last reward"], [str(tmp_path / "b"), "0", "1"], [str(tmp_path / "a"), "1", "1"]]
     assert figures.changed(reading.read(tmp_path / "b")) == {"seed": 0, "env": "pole"}
 
 

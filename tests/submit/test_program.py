@@ -1,15 +1,19 @@
 """hpcai.submit with a user's own program, and the limit of tasks that run at once."""
 
+import json
 import os
+import shlex
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
 import pytest
 
 from hpcai.submit import script
-from tests.submit.test_batch_script import OPEN_MPI, script_run
+from tests.command import MPIRUN, needs_mpirun
+from tests.submit.test_batch_script import OPEN_MPI, ROOT, script_run
 from tests.submit.test_submit import pretend_slurm, run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -97,6 +101,37 @@ def test_the_first_exit_code_counts_although_srun_terminated_a_slower_rank(monke
     does = f"printf '%s\\n' 'srun: error: n2: tasks 1-2: {first}' '{left}' >&2; exit 143"
     outcome = script_run(monkeypatch, tmp_path, does, text=f"exec 2>> log\n{text}")
     assert (outcome[0], bool(outcome[2])) == (code, code == 0)
+
+
+OWN_LOOP = """
+import pathlib, sys, numpy, hpcai
+from mpi4py import MPI
+
+with hpcai.Run("runs/mine", MPI.COMM_WORLD) as run:
+    count = run.track(count=numpy.zeros(1))
+    for step in run.steps(run.step + 3 if run.step else None):
+        count += 1
+        run.log(count=count)
+        pathlib.Path("bin/ready").touch()
+"""
+
+
+@pytest.mark.slow
+@needs_mpirun
+def test_a_loop_in_a_run_is_requeued_and_goes_on_in_the_folder_of_its_log(monkeypatch, tmp_path):
+    (tmp_path / "mine.py").write_text(OWN_LOOP)
+    folder = tmp_path / "runs" / "mine"
+    folder.mkdir(parents=True)
+    (folder / "slurm-41.log").touch()
+    does = f"PYTHONPATH={shlex.quote(str(ROOT))} exec {shlex.join([MPIRUN, '-n', '2', sys.executable, 'mine.py'])}"
+    code, out, requeued = script_run(monkeypatch, tmp_path, does, text=PROGRAM, strike=signal.SIGTERM)
+    assert (code, requeued) == (0, "requeue 41\n"), out
+    code, out, requeued = script_run(monkeypatch, tmp_path, does, text=PROGRAM, SLURM_RESTART_COUNT="1")
+    assert (code, requeued) == (0, "requeue 41\n"), out
+    assert "continuing after step" in out
+    steps = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
+    assert [step["count"] for step in steps] == [step["step"] for step in steps] == list(range(1, len(steps) + 1))
+    assert (folder / "slurm-41.log").exists()
 
 
 def test_a_server_with_a_wrong_option_is_not_requeued(monkeypatch, tmp_path):
