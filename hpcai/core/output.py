@@ -25,6 +25,7 @@ class _Unfailing:
 
     def __init__(self, file: Any):
         self._file = Path(os.devnull).open("w") if file is None else file  # noqa: SIM115 (None: it was closed)
+        self._is_stderr = self._file is sys.__stderr__
         self._timeout_s = WRITE_TIMEOUT_S
 
     def __getattr__(self, name: str) -> Any:
@@ -40,7 +41,7 @@ class _Unfailing:
 
     def _write_piece(self, piece: str) -> None:
         file = self._file
-        if file is sys.__stderr__:  # text that stayed in its buffer would turn the program's exit code into 120
+        if self._is_stderr:  # text that stayed in its buffer would turn the program's exit code into 120
             file.flush()
             os.write(file.fileno(), piece.encode(file.encoding, "backslashreplace"))
         else:
