@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core.text import one_line
-from hpcai.core.xp import DTYPES, Array, namespace, to_library
+from hpcai.core.xp import DTYPES, Array, bfloat16, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, native
 from hpcai.reduce.gradient_nest import UNCHANGED_ADVICE
@@ -156,10 +156,17 @@ def _jax_copy(leaf: Any) -> Array:
 
 
 def _torch_views(leaves: list[Any]) -> list[Any] | None:
-    """Return views of all leaves, without a loop in Python, if all are CPU tensors that numpy can view; else None."""
-    if foreign.is_torch(leaves[0]) and not leaves[0].requires_grad:
-        torch = sys.modules["torch"]
-        # Under no_grad, numpy() would take a tensor that requires a gradient.
-        with contextlib.suppress(*foreign.EXPORT_ERRORS), torch.enable_grad():
-            return list(map(torch.Tensor.numpy, leaves))
+    """Return views of all leaves if all are plain CPU tensors, else None. It takes a fraction of the time of DLPack."""
+    if not foreign.is_torch(leaves[0]) or not leaves[0].is_cpu:
+        return None
+    torch = sys.modules["torch"]
+
+    def view(tensor: Any) -> Any:
+        if tensor.dtype is torch.bfloat16 and not tensor.requires_grad:
+            return tensor.view(torch.int16).numpy().view(bfloat16)
+        return tensor.numpy()
+
+    # Under no_grad, numpy() would take a tensor that requires a gradient.
+    with contextlib.suppress(*foreign.EXPORT_ERRORS), torch.enable_grad():
+        return list(map(view, leaves))
     return None
