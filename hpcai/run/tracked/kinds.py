@@ -16,6 +16,7 @@ from hpcai.core.nests import MAX_DEPTH, KeyPath, spelled
 from hpcai.core.text import one_line
 from hpcai.data.loading.loader import Loader
 from hpcai.errors import UsageError
+from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.tracked import arrays
 from hpcai.run.tracked.declarations import Declared
 from hpcai.run.tracked.generators import GENERATORS, GeneratorType, NewSeed
@@ -31,6 +32,9 @@ _DICT_TYPES: dict[str, type] = {"OrderedDict": collections.OrderedDict, "Counter
 KEY = "key"
 LOADER = "loader"
 OBJECT = "object"
+
+PARAMETERS = "parameters"
+"""The member of an optimizer that lists the shapes of its parameters."""
 
 
 class StateKind(NamedTuple):
@@ -99,12 +103,14 @@ def _items(content: list[Any] | None, members: Members) -> list[Any]:
     return [members[index] for index in range(len(members))] if content is None else list(content)
 
 
-def _join_sequence(cls: type, source: Any, content: list[Any] | None, members: Members) -> Any:
-    if source is None:
-        return cls(_items(content, members))
-    source.clear()
-    source.extend(_items(content, members))
-    return source
+def _refilled(container: Any, items: list[Any]) -> Any:
+    container.clear()
+    container.extend(items)
+    return container
+
+
+def _join_list(source: Any, content: list[Any] | None, members: Members) -> Any:
+    return _refilled([] if source is None else source, _items(content, members))
 
 
 def _join_tuple(source: Any, content: list[Any] | None, members: Members) -> Any:
@@ -116,7 +122,7 @@ def _split_deque(value: collections.deque[Any]) -> Parts:
 
 
 def _join_deque(source: Any, maxlen: int | None, members: Members) -> Any:
-    return _join_sequence(functools.partial(collections.deque, maxlen=maxlen), source, members["items"], {})  # type: ignore[arg-type]
+    return _refilled(collections.deque(maxlen=maxlen) if source is None else source, members["items"])
 
 
 def _split_set(value: set[Any]) -> Parts:
@@ -219,9 +225,12 @@ def _has_state_dict(cls: type) -> bool:
 
 
 def _split_object(value: Any) -> Parts:
-    if hasattr(value, "owed") and hasattr(value, "remember"):
+    if isinstance(value, GradientReducer):
         raise TypeError("a GradientReducer inside of other state; track it under a name of its own, as it is")
-    return None, {"state_dict": value.state_dict()}
+    members: dict[Hashable, Any] = {"state_dict": value.state_dict()}
+    if arrays.is_of(type(value), "torch.optim", "Optimizer"):  # its state meets the parameters by position, unchecked
+        members[PARAMETERS] = [str(tuple(x.shape)) for group in value.param_groups for x in group["params"]]
+    return None, members
 
 
 def _join_object(source: Any, content: None, members: Members) -> Any:
@@ -246,7 +255,7 @@ KINDS: dict[str, StateKind] = {
         lambda cls: issubclass(cls, tuple) and hasattr(cls, "_fields"), lambda value: (None, value._asdict()), _join_named_tuple
     ),
     "tuple": StateKind(_subclass_of(tuple), _split_sequence, _join_tuple),
-    "list": StateKind(_subclass_of(list), _split_sequence, functools.partial(_join_sequence, list)),
+    "list": StateKind(_subclass_of(list), _split_sequence, _join_list),
     "deque": StateKind(_subclass_of(collections.deque), _split_deque, _join_deque),
     "set": StateKind(_subclass_of(set), _split_set, _join_set),
     "pytree": StateKind(_is_pytree, _split_pytree, _join_pytree, needs_source=True),
@@ -307,7 +316,7 @@ def restore(own: StateNode | None, saved: StateNode, in_place: bool = True) -> A
     kind = KINDS[saved.kind]
     own_members = NO_MEMBERS if own is None else own.members
     keys = list(saved.members)
-    if saved.kind != "OrderedDict" or not in_place:
+    if saved.kind != "OrderedDict":
         keys = _in_own_order(own_members, keys)
     members = {key: restore(own_members.get(key), saved.members[key], in_place and not kind.exports) for key in keys}
     return kind.join(_source_for(own, saved, in_place), saved.content, members)

@@ -38,6 +38,8 @@ class PartialMerge(NamedTuple):
 
 
 def _mean(a: PartialMerge, b: PartialMerge) -> Any:
+    if np.array_equal(a.values, b.values):  # also long integers stay exact
+        return a.values
     with np.errstate(invalid="ignore"):
         mean = a.values * (a.count / (a.count + b.count)) + b.values * (b.count / (a.count + b.count))
     return np.where(a.values == b.values, a.values, mean)

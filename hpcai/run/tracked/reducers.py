@@ -8,25 +8,20 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.tracked import kinds
-from hpcai.run.tracked.arrays import is_of
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.tree import StateNode
 
 
-def is_reducer(value: Any) -> bool:
-    """Return whether a value is a GradientReducer."""
-    return is_of(type(value), "hpcai.reduce.gradients", "GradientReducer")
-
-
-def describe(reducer: Any, name: str) -> StateNode:
+def describe(reducer: GradientReducer, name: str) -> StateNode:
     """Return the tree of a reducer's state. Its `meta` is an array, so that it is stored once."""
     saved = reducer.save()
     meta = np.frombuffer(json.dumps(saved.meta).encode(), np.uint8)
     return kinds.describe({"meta": meta, "shared": saved.shared, "own": saved.own}, name)
 
 
-def read(reducer: Any, ranks: StateRanks, first: StateNode, records: Sequence[StateNode]) -> Any:
+def read(reducer: GradientReducer, ranks: StateRanks, first: StateNode, records: Sequence[StateNode]) -> Any:
     """Return what `reducer.restore` takes. first, records: as SavedState.records gives them. Raises: CheckpointError."""
     state = kinds.restore(None, first)
     meta = json.loads(state["meta"].tobytes())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -33,7 +33,7 @@ class Resumption:
     def __init__(self, saved: SavedState, ranks: StateRanks):
         self.saved = saved
         self._ranks = ranks
-        self._check = RestoreCheck()
+        self._check = RestoreCheck(saved.path)
 
     def prepare(self, name: str, declaration: Declaration, value: Any, own: StateNode) -> Restoration:
         """Return how a name is restored. own: the tree of the program's value. Raises: CheckpointError, DataError."""
@@ -47,10 +47,10 @@ class Resumption:
         else:
             fitted = self.saved.tree(name)
             self._require_fitting(name, own, fitted)
-        self._ranks.on_all(lambda: self._check.check(own, fitted.tree, name))
-        return Restoration(partial(kinds.restore, own, fitted.tree), fitted.beginnings)
+        target = self._ranks.on_all(lambda: self._check.target(own, fitted.tree, name))
+        return Restoration(partial(kinds.restore, target, fitted.tree), fitted.beginnings)
 
-    def require_all_tracked(self, names: Any) -> None:
+    def require_all_tracked(self, names: Collection[str]) -> None:
         """Raise CheckpointError if the checkpoint has a name that is not among these."""
         if untracked := [name for name in self.saved.index if name not in names]:
             raise CheckpointError(

@@ -11,6 +11,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.text import counted, name_list, one_line
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
+from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.state import Capture
 from hpcai.run.tracked import arrays, kinds, reducers, structure
 from hpcai.run.tracked.declarations import Declaration, Declared
@@ -137,7 +138,7 @@ class TrackedState:
     def _describe(self, name: str, value: Any, declaration: Declaration) -> StateNode:
         if declaration.spread == "a reducer":
             comm = self._ranks.comm
-            if not reducers.is_reducer(value):
+            if not isinstance(value, GradientReducer):
                 raise UsageError(f"{name}: expected a GradientReducer, as track got first, got {type(value).__name__}")
             if (value.comm.rank, value.comm.size) != (comm.rank, comm.size):
                 raise UsageError(
@@ -193,7 +194,7 @@ class TrackedState:
 def _declared(value: Any) -> Declared:
     if isinstance(value, Declared):
         return value
-    return Declared(value, Declaration("a reducer" if reducers.is_reducer(value) else "replicated"))
+    return Declared(value, Declaration("a reducer" if isinstance(value, GradientReducer) else "replicated"))
 
 
 def _applied(name: str, restoration: Restoration) -> Any:

@@ -7,12 +7,14 @@ state. Any other structure is that of another program, and is refused.
 
 from __future__ import annotations
 
+import copy
+import itertools
 from collections.abc import Iterator, Sequence
 
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.tracked import arrays
-from hpcai.run.tracked.kinds import KINDS, LOADER
+from hpcai.run.tracked.kinds import KEY, KINDS, LOADER, OBJECT, PARAMETERS
 from hpcai.run.tracked.tree import ARRAY, PLAIN, StateNode, array_form, digest_of_all, digests, is_cut, nodes, path_of
 
 Structure = dict[str, str]
@@ -91,25 +93,54 @@ def require_cuttable(tree: StateNode, name: str, axis: int) -> None:
 class RestoreCheck:
     """Finds what would fail or go wrong in `restore`, before anything is changed. It sees all names of a resume."""
 
-    def __init__(self) -> None:
+    def __init__(self, place: str):
+        self._place = place
         self._targets: dict[int, tuple[str, StateNode, StateNode]] = {}
 
-    def check(self, own: StateNode | None, saved: StateNode, path: str, in_place: bool = True) -> None:
-        """Raise CheckpointError, DataError or UsageError unless `saved` can be restored into `own`."""
+    def target(self, own: StateNode | None, saved: StateNode, path: str, in_place: bool = True) -> StateNode | None:
+        """Return the tree into which `saved` is restored: `own`, with copies of containers that stand for two saved values.
+
+        That is the case after `average = params` in JAX. Raises: CheckpointError, DataError, UsageError.
+        """
         if saved.kind == ARRAY and (own is None or own.kind != ARRAY):
             arrays.require_imported(saved.traits[0], path)
-        elif saved.kind == ARRAY and own is not None and in_place and own.traits[0] != "jax":
-            self._require_one_content(own, saved, path)
-        elif saved.kind == LOADER and own is not None:
-            own.source.position_in({key: member.content for key, member in saved.members.items()})
+        if own is not None and own.kind == saved.kind:
+            self._require_loadable(own, saved, path)
+            if in_place and (other := self._other_value(own, saved, path)):
+                own = _unshared(own, path, other)
+        in_place = in_place and not (saved.kind in KINDS and KINDS[saved.kind].exports)
+        members = {} if own is None else dict(own.members)
         for key, member in saved.members.items():
-            own_member = None if own is None else own.members.get(key)
-            self.check(own_member, member, path_of(path, key), in_place and not KINDS[saved.kind].exports)
+            if (target := self.target(members.get(key), member, path_of(path, key), in_place)) is not None:
+                members[key] = target
+        return own._replace(members=members) if own is not None and members else own
 
-    def _require_one_content(self, own: StateNode, saved: StateNode, path: str) -> None:
+    def _require_loadable(self, own: StateNode, saved: StateNode, path: str) -> None:
+        if saved.kind == LOADER:
+            own.source.position_in({key: member.content for key, member in saved.members.items()})
+        if saved.kind == OBJECT and PARAMETERS in own.members and PARAMETERS in saved.members:
+            shapes = itertools.zip_longest(*(_listed(node.members[PARAMETERS]) for node in (saved, own)), fillvalue="none")
+            for number, (expected, got) in enumerate(shapes):
+                if expected != got:
+                    raise other_state(path, f"{expected} as the shape of parameter {number:,}", got, self._place)
+
+    def _other_value(self, own: StateNode, saved: StateNode, path: str) -> str:
+        """Return the path at which the same object takes another value; empty if there is none."""
+        if own.kind in (PLAIN, KEY) or own.traits[:1] == ("jax",):
+            return ""
         first_path, _, first = self._targets.setdefault(id(own.source), (path, own, saved))
-        if first is not saved and digests(first, "") != digests(saved, ""):
-            raise CheckpointError(
-                f"{path}: expected an array of its own, since it differs from {first_path} in the checkpoint, got the same "
-                "array for both; track a copy"
-            )
+        return first_path if first is not saved and digests(first, "") != digests(saved, "") else ""
+
+
+def _listed(node: StateNode) -> list[str]:
+    """Return the texts of a list, which a merge has turned into members."""
+    return node.content or [member.content for member in node.members.values()]
+
+
+def _unshared(own: StateNode, path: str, other: str) -> StateNode:
+    if own.kind == ARRAY or KINDS[own.kind].exports:
+        raise CheckpointError(
+            f"{path}: expected an {'array' if own.kind == ARRAY else 'object'} of its own, since it differs from {other} in the "
+            "checkpoint, got the same one for both; track a copy"
+        )
+    return own._replace(source=copy.copy(own.source))

@@ -1,0 +1,169 @@
+"""PyTorch's tensors, modules, optimizers and schedulers end as they do without a run."""
+
+import copy
+
+import numpy as np
+import pytest
+
+import hpcai
+from tests.run.tracked.helpers import after_failure, no_step, refusal, tracking, train
+
+torch = pytest.importorskip("torch")
+
+pytestmark = pytest.mark.slow
+
+DTYPES = ["bfloat16", "float16", "float64", "float8_e4m3fn", "bool", "complex64", "uint8", "int64"]
+
+
+def assert_equal(got, expected):
+    torch.testing.assert_close(got, expected, rtol=0, atol=0)
+
+
+def tensors(comm):
+    odd = [torch.zeros(()), torch.zeros(0, 2), torch.zeros(4, 6).T[::2], torch.zeros(3, 2, dtype=torch.bfloat16).T]
+    odd += [torch.nn.Parameter(torch.zeros(2)), torch.zeros(2, dtype=torch.complex64).conj()]
+    return {"tensors": [torch.zeros(2, 3, dtype=getattr(torch, dtype)) for dtype in DTYPES] + odd, "new": []}
+
+
+def fill(state, number, comm):
+    for x in state["tensors"]:
+        values = torch.arange(1, x.numel() + 1).reshape(x.shape) * (1 + 2j if x.is_complex() else 1)
+        x.detach().copy_(values)
+    state["new"] += [torch.ones((), dtype=torch.bfloat16), torch.ones(2, requires_grad=True)]
+
+
+def test_tensors_are_restored_in_place(tmp_path):
+    expected = train(tmp_path, 2, tensors, fill, 1)[0]
+    given = tensors(None)
+    before = list(given["tensors"])
+    (state,) = train(tmp_path, 1, lambda comm: given, no_step, 1)
+    assert_equal(state, expected)
+    assert list(map(id, state["tensors"])) == list(map(id, before))
+    assert [x.requires_grad for x in state["new"]] == [False, True]
+
+
+def trainer(optimizer="AdamW", width=4):
+    template = torch.nn.Sequential(torch.nn.Linear(3, width), torch.nn.BatchNorm1d(width), torch.nn.Linear(width, 1))
+
+    def make(comm):
+        model = copy.deepcopy(template)
+        settings = {"momentum": 0.9} if optimizer == "SGD" else {}
+        stepper = getattr(torch.optim, optimizer)(model.parameters(), lr=0.01, **settings)
+        schedulers = torch.optim.lr_scheduler
+        phases = [schedulers.LambdaLR(stepper, lambda step: 0.5), schedulers.MultiStepLR(stepper, [2, 3])]
+        scheduler = schedulers.SequentialLR(stepper, phases, [1])
+        return {"model": model, "optimizer": stepper, "scheduler": scheduler, "rng": torch.Generator().manual_seed(1)}
+
+    return make
+
+
+def learn(state, number, comm):
+    state["model"](torch.randn(8, 3, generator=state["rng"])).square().mean().backward()
+    state["optimizer"].step()
+    state["optimizer"].zero_grad()
+    state["scheduler"].step()
+
+
+def learned(state):
+    return state["model"].state_dict(), state["optimizer"].state_dict()["state"], state["scheduler"].get_last_lr()
+
+
+def plain_loop(make, steps):
+    state = make(None)
+    for number in range(steps):
+        learn(state, number, None)
+    return learned(state)
+
+
+@pytest.mark.parametrize(("optimizer", "before", "after"), [("AdamW", 2, 3), ("SGD", 4, 1), ("Adafactor", 1, 2)])
+def test_a_training_resumes_bit_for_bit(tmp_path, optimizer, before, after):
+    make = trainer(optimizer)
+    train(tmp_path, before, make, learn, 2)
+    for state in train(tmp_path, after, make, learn, 5):
+        assert_equal(learned(state), plain_loop(make, 5))
+
+
+@pytest.mark.parametrize("whole_step", [False, True])
+def test_a_step_that_is_made_again_counts_once(whole_step):
+    make = trainer()
+
+    def attempt(values, comm):
+        if whole_step:
+            learn(values, 0, comm)
+        values["model"](torch.randn(8, 3, generator=values["rng"])).sum().backward()
+
+    def then(values, comm):
+        for number in range(2):
+            learn(values, number, comm)
+        return learned(values)
+
+    assert_equal(after_failure(2, [0], make, attempt, then)[0], plain_loop(make, 2))
+
+
+def test_batch_norm_is_refused_with_advice_that_works(tmp_path):
+    make = trainer()
+
+    def forward(state, number, comm):
+        state["model"](torch.arange(6.0).reshape(2, 3) * comm.rank)
+
+    def program(comm):
+        with hpcai.Run(tmp_path / "refused", comm, quiet=True) as run:
+            state = {"model": run.track(model=make(comm)["model"])}
+            for number in run.steps(1):
+                forward(state, number, comm)
+
+    line = refusal(2, program)
+    assert line.startswith("model['state_dict']['1.running_mean']: expected the same on all ranks")
+    assert "hpcai.per_rank(model, merge='mean')" in line
+
+    def advised(comm):
+        return {"model": hpcai.per_rank(make(comm)["model"], merge="mean")}
+
+    saved = [state["model"].state_dict() for state in train(tmp_path, 2, advised, forward, 1)]
+    expected = {key: ((x.double() + saved[1][key]) / 2).to(x.dtype) for key, x in saved[0].items()}
+    for state in train(tmp_path, 3, advised, forward, 1):
+        assert_equal(dict(state["model"].state_dict()), expected)
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("model", "model['state_dict']['0.weight']: expected an array of float32 (4, 3)"),
+        ("optimizer", "optimizer: expected (4, 3) as the shape of parameter 0"),
+    ],
+)
+def test_another_model_is_refused(tmp_path, name, words):
+    train(tmp_path, 1, trainer(), learn, 1)
+    wider = trainer(width=5)
+    assert words in refusal(2, tracking(tmp_path, lambda comm: {name: wider(comm)[name]}))
+
+
+def test_generators_of_ranks_get_streams_of_their_own_on_other_ranks(tmp_path):
+    def make(comm):
+        return {"rng": hpcai.per_rank(torch.Generator().manual_seed(comm.rank))}
+
+    states = train(tmp_path, 2, make, no_step, 1) + train(tmp_path, 3, make, no_step, 1)
+    assert len({torch.rand(1, generator=state["rng"]).item() for state in states}) == 5
+
+
+def test_tensors_without_dense_values_are_refused():
+    for x in (torch.eye(2).to_sparse(), torch.zeros(1, device="meta"), torch.nn.LazyLinear(2)):
+        assert "expected state that can be saved" in refusal(1, tracking(None, lambda comm, x=x: {"x": x}))
+
+
+def test_a_data_set_around_a_loader_goes_on_among_the_survivors(tmp_path):
+    from hpcai.torch.data import LoaderDataset, StatefulDataLoader
+
+    np.save(tmp_path / "x.npy", np.arange(12))
+
+    def make(comm):
+        loaders = [hpcai.data.loader(tmp_path / "x.npy", 6, comm, shuffle=False, workers=0) for _ in range(2)]
+        return {"data": [LoaderDataset(loaders[0]), StatefulDataLoader(loaders[1])]}
+
+    def first_batches(values, comm):
+        return [x.flatten().tolist() for data in values["data"] for x in next(iter(data)).values()]
+
+    batches = after_failure(3, [1], make, lambda *arguments: first_batches(*arguments) and None, first_batches)
+    assert batches == [[[0, 1, 2]] * 2, [[3, 4, 5]] * 2]
+    with pytest.raises(hpcai.errors.RanksLost, match="data cannot go on with other ranks"):
+        after_failure(2, [1], lambda comm: {"data": StatefulDataLoader(range(4))}, lambda *_: None, None)
