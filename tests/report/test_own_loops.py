@@ -196,3 +196,11 @@ def test_a_damaged_line_has_its_number_in_any_chunk(tmp_path, monkeypatch):
         file.write('{"step": 21}, {"step": 22}\n')
     with pytest.raises(DataError, match="line 21 of"):
         reading.read(folder)
+
+
+def test_metrics_that_a_loop_writes_elsewhere_are_read(tmp_path):
+    with hpcai.Run(tmp_path / "run", threads.alone(), metrics_file=tmp_path / "far.jsonl", quiet=True) as run:
+        run.track(count=np.zeros(1))
+        for number in run.steps(2):
+            run.log(reward=number)
+    assert reading.read(tmp_path / "run").steps["reward"].count == 2

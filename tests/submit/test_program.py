@@ -3,6 +3,7 @@
 import json
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -123,11 +124,12 @@ def test_a_loop_in_a_run_is_requeued_and_goes_on_in_the_folder_of_its_log(monkey
     folder = tmp_path / "runs" / "mine"
     folder.mkdir(parents=True)
     (folder / "slurm-41.log").touch()
-    does = f"PYTHONPATH={shlex.quote(str(ROOT))} exec {shlex.join([MPIRUN, '-n', '2', sys.executable, 'mine.py'])}"
+    does = f"PYTHONPATH={shlex.quote(str(ROOT))} exec {shlex.join([str(MPIRUN), '-n', '2', sys.executable, 'mine.py'])}"
     code, out, requeued = script_run(monkeypatch, tmp_path, does, text=PROGRAM, strike=signal.SIGTERM)
     assert (code, requeued) == (0, "requeue 41\n"), out
+    shutil.rmtree(tmp_path / "bin")
     code, out, requeued = script_run(monkeypatch, tmp_path, does, text=PROGRAM, SLURM_RESTART_COUNT="1")
-    assert (code, requeued) == (0, "requeue 41\n"), out
+    assert (code, requeued) == (0, ""), out
     assert "continuing after step" in out
     steps = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
     assert [step["count"] for step in steps] == [step["step"] for step in steps] == list(range(1, len(steps) + 1))
