@@ -29,6 +29,8 @@ from hpcai.run.saving import Saver
 from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.options.parser import parse
+from hpcai.train.options.record import OptionsRecord
+from hpcai.train.planning import from_options
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
@@ -56,7 +58,7 @@ def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> t
     """
     options = parse(["--hidden", arguments.hidden, "--optimizer", "momentum", "--lr", "0.01", "--momentum", "0.9"])
     x, y, dataset = random_batch(comm, arguments.batch)
-    replica = new_replica(options, dataset, comm)
+    replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
     store = storage.open_store(Path(folder).absolute() if "://" not in folder else folder)
     saver = Saver(comm, store, 2, replica.votes)
     count, copies, processor = [0], list[float](), list[float]()
@@ -65,7 +67,7 @@ def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> t
         others, started = process_time() - thread_time(), perf_counter()
         if checkpoints:
             begin = perf_counter()
-            saver.save(ReplicaState(options, replica, Progress(count[0])), count[0])
+            saver.save(ReplicaState(OptionsRecord(options), replica, Progress(count[0])), count[0])
             copies.append(perf_counter() - begin)
         for _ in range(arguments.steps):
             assert options.lr is not None

@@ -30,10 +30,10 @@ from hpcai.data import sharding
 from hpcai.data.dataset import Dataset, take
 from hpcai.export import peft as adapter_files
 from hpcai.train.checkpoints import identity, initial_weights
-from hpcai.train.options import parser
 from hpcai.train.options.options import Options
+from hpcai.train.options.record import OptionsRecord
+from hpcai.train.planning import files, resolve
 from hpcai.train.replica import Replica, new_replica
-from hpcai.train.setup import data
 from hpcai.train.step import train_step
 
 PEOPLE = ("Ada", "Boris", "Chen", "Dara", "Emil", "Farah", "Goran", "Hana", "Ivan", "Jun", "Kira", "Luis")
@@ -87,7 +87,7 @@ def rival_model(name: str, options: Options, replica: Replica, folder: Path) -> 
     import peft
 
     factors = arena.views(replica.params, replica.model.layout)
-    described = StoredModel.parse(identity.of(options, replica), replica.inputs)
+    described = StoredModel.parse(identity.of(OptionsRecord(options), replica), replica.inputs)
     adapter_files.write_factors(factors, described, finding.newest(name), name, folder)
     model = peft.PeftModel.from_pretrained(model, folder, is_trainable=True)
     for module in model.modules():  # the matrices that hpcai joins have one A
@@ -103,12 +103,14 @@ def compare(comm: Communicator, name: str, arguments: list[str], folder: Path) -
     import transformers
 
     fixed = ["--weights", name, "--lr-schedule", "constant", "--lr-warmup-steps", "0", "--dropout", "0"]
-    options, dataset = data.load_checked(comm.on_root(lambda: parser.parse([*fixed, *arguments])), comm, comm.size)
+    plan, dataset = resolve.draft(comm.on_root(lambda: files.read_options([*fixed, *arguments])), comm, comm.size)
+    options = plan.record.options
     assert options.steps is not None
     assert options.lr is not None
     assert options.steps * options.batch <= dataset.train_samples, "expected whole batches"
-    replica, lr = new_replica(options, dataset, comm), options.lr
-    initial_weights.initialize(options, replica, comm)
+    replica = new_replica(plan, dataset, comm)
+    lr = plan.lr.peak
+    initial_weights.initialize(options.weights, replica, comm)
     ours, theirs, seconds = list[Step](), list[float](), list[float]()
 
     class InTurn(transformers.TrainerCallback):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import dataclasses
 import io
 import statistics
 import tempfile
@@ -219,15 +218,16 @@ def cost(steps: int) -> None:
     spent = Counter[str]()
 
     def timed(run: Any) -> None:
-        turn, options = run.progress.step % len(turns), run.options
-        run.options = dataclasses.replace(options, guard=turn == 0 or turn >= 7)
+        turn = run.progress.step % len(turns)
+        settings = run.guard
+        run.guard = settings if turn == 0 or turn >= 7 else None
         spent.clear()
         began = perf_counter()
         step(run)
         after_step(run)
         times.setdefault(turns[turn], []).append(perf_counter() - began)
         times.setdefault(f"within {turns[turn]}", []).append(spent["decide"] + spent["after_step"] - spent["decide_step"])
-        run.options = options
+        run.guard = settings
 
     def timing(module: Any, name: str) -> Any:
         function = getattr(module, name)

@@ -79,13 +79,13 @@ def loaded(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
     """Return the data, and the log loss of the generator's probabilities on the test samples; NaN if there is none."""
     from hpcai.data import svmlight
     from hpcai.train.options.parser import parse
-    from hpcai.train.setup import data as inputs
+    from hpcai.train.planning import files, resolve
 
     kind, _, path = data.partition(":")
     if kind == "words":
         return svmlight.dataset("words", passages(Path(path))), math.nan
     if kind != "clicks":
-        return inputs.load_local(parse(["--data", data, "--model", "logistic", *more])), math.nan
+        return resolve.load_local(files.complete(parse(["--data", data, "--model", "logistic", *more]))), math.nan
     matrix, likely = clicks(seed)
     dataset = svmlight.dataset("clicks", matrix)
     assert dataset.samples is not None
@@ -107,9 +107,11 @@ def log_loss(replica: Any, rows: SparseRows) -> float:
 def fresh_replica(comm: Communicator, dataset: Any) -> Any:
     """Return a fresh replica."""
     from hpcai.train.options.parser import parse
+    from hpcai.train.planning import from_options
     from hpcai.train.replica import new_replica
 
-    replica = new_replica(parse(["--data", "svmlight:clicks", "--strategy", "hogwild", "--optimizer", "sgd"]), dataset, comm)
+    options = parse(["--data", "svmlight:clicks", "--strategy", "hogwild", "--optimizer", "sgd"])
+    replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
     replica.strategy.restored(replica.state)
     return replica
 

@@ -26,6 +26,7 @@ from bench.harness import interleaved, machine
 from bench.step import random_batch
 from hpcai.comm.communicator import Communicator
 from hpcai.train.options.parser import parse
+from hpcai.train.planning import from_options
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.step import train_step
 
@@ -72,7 +73,7 @@ def main() -> None:
 
     def make(overlap: str) -> Replica:
         options = ["--hidden", arguments.hidden, "--optimizer", "momentum", "--bucket-bytes", str(arguments.bucket_bytes)]
-        return new_replica(parse([*options, "--overlap", overlap]), dataset, comm)
+        return new_replica(from_options.plan_of(parse([*options, "--overlap", overlap]), dataset, comm.size), dataset, comm)
 
     sides = {name: make(name) for name in ("never", "always")}
     count = iter(range(1 << 30))

@@ -26,6 +26,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.train.options import own_name, parser
+from hpcai.train.planning import from_options
 from hpcai.train.private.step import Mechanism, private_step
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
@@ -69,13 +70,13 @@ def sides(comm: Communicator, values: dict[str, Any]) -> dict[str, Callable[[], 
     dataset = Dataset("images", noise, labels, noise, labels, (28, 28), 10, 2 / 255, -1.0)
     if options.model == "gpt":
         dataset = Dataset("text", noise.reshape(-1), labels[:0], noise[0], labels[:0], (128,), 256, context=128)
-    plain, private = (new_replica(options, dataset, comm) for _ in range(2))
+    plain, private = (new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm) for _ in range(2))
     rows, steps = sample_buffer(dataset, options.batch, plain), itertools.count()
     mechanism = Mechanism(options.batch / dataset.train_samples, 1.0, 1.0, options.batch)
 
     def plain_step() -> None:
         step = next(steps)
-        train_step(plain, *batch_of(dataset, options, plain, step, rows), step, 1e-4)
+        train_step(plain, *batch_of(dataset, from_options.batching(options), plain, step, rows), step, 1e-4)
 
     return {"plain": plain_step, "private": lambda: private_step(private, dataset, mechanism, next(steps), 1e-4)}
 

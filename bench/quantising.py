@@ -29,6 +29,7 @@ from hpcai.data.dataset import take
 from hpcai.ops import blas
 from hpcai.shrink.smaller import smaller
 from hpcai.train.options import parser
+from hpcai.train.planning import from_options, resolve
 from hpcai.train.replica import new_replica
 from hpcai.train.setup import data as inputs
 from hpcai.train.step import train_step
@@ -81,12 +82,16 @@ def losses(folder: Path, model: str, data: str, seed: int) -> dict[str, float]:
 def step_times(comm: Communicator, model: str, data: str) -> dict[str, float]:
     """Return the median milliseconds of a step by what --quantize names; "f32" is without."""
     plain = parser.parse(["--model", model, "--data", data, "--lr", "0.001", "--batch", "64"])
-    dataset = inputs.broadcast_dataset(comm, lambda: inputs.prepare(plain, 1), lambda: inputs.load_local(plain))
+    dataset = inputs.broadcast_dataset(
+        comm, lambda: resolve.prepare(plain, from_options.origins(plain), 1), lambda: resolve.load_local(plain)
+    )
     rows = np.empty((0 if dataset.context else plain.batch, dataset.x_train.shape[-1]), np.float32)
     x, target = take(dataset, np.arange(plain.batch), rows)
     sides, forms = dict[str, Any](), dict[str, Any](f32=None, int8="int8", int4="int4")
     for form, chosen in forms.items():
-        replica = new_replica(dataclasses.replace(plain, quantize=chosen), dataset, comm)
+        replica = new_replica(
+            from_options.plan_of(dataclasses.replace(plain, quantize=chosen), dataset, comm.size), dataset, comm
+        )
         sides[form] = functools.partial(train_step, replica, x, target, plain.batch, 0, 0.001)
     return {form: 1e3 * statistics.median(some) for form, some in harness.interleaved(comm, sides, 9, 1).items()}
 

@@ -34,6 +34,7 @@ from hpcai.strategies.sharded import memory_bytes
 from hpcai.train.builders.parts import build_optimizer
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import parse
+from hpcai.train.planning import from_options
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
@@ -94,7 +95,7 @@ def side(options: Options, flags: list[str], comm: Communicator) -> tuple[Callab
     changes = {name: getattr(parsed, name) for name in ("mesh", "zero", "micro_batches", "pipeline_schedule", "pipeline_chunks")}
     here = dataclasses.replace(options, **changes)
     _, _, dataset = random_batch(comm, 1, CONTEXT)
-    replica = new_replica(here, dataset, comm)
+    replica = new_replica(from_options.plan_of(here, dataset, comm.size), dataset, comm)
     rng, dp = np.random.default_rng(0), replica.mesh.dp
     share = slice(options.batch * dp.rank // dp.size, options.batch * (dp.rank + 1) // dp.size)
     x, y = (rng.integers(0, 256, (options.batch, CONTEXT))[share] for _ in range(2))
@@ -163,7 +164,7 @@ def measured_costs(options: Options, comm: Communicator) -> Costs:
     samples, model = 4, gpt.gpt(gpt.Shape(options.layers, options.width, options.heads, CONTEXT))
     groups = stages.measure(model, np.zeros((samples, CONTEXT), np.int64), np.dtype(np.float32)) if comm.rank == 0 else []
     flat = models.initialise(model, 0)
-    optimizer = build_optimizer(options, model)
+    optimizer = build_optimizer(from_options.optimizer(options), model)
     grads, state, times = flat.copy(), optimizer.init(flat), []
     for _ in range(5):
         begin = perf_counter()

@@ -39,12 +39,13 @@ SAMPLE_S, BATCH, STEPS, FEW = 0.001, 64, 30, 24
 def replica_of(flags: str, comm: Communicator, width: int) -> tuple[Any, Any, Any]:
     """Return the options, data and a fresh replica of a model with about 64 * width parameters."""
     from hpcai.train.options.parser import parse
+    from hpcai.train.planning import from_options, resolve
     from hpcai.train.replica import new_replica
     from hpcai.train.setup import data
 
     options = parse(f"--hidden {width} --batch {BATCH} --optimizer sgd --lr 1e-6 {flags}".split())
-    dataset = data.broadcast_dataset(comm, lambda: data.load_local(options))
-    replica = new_replica(options, dataset, comm)
+    dataset = data.broadcast_dataset(comm, lambda: resolve.load_local(options))
+    replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
     replica.strategy.restored(replica.state)
     return options, dataset, replica
 
@@ -100,6 +101,7 @@ def carry(comm: Communicator) -> None:
 
 def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[int], None]:
     """Return a function that makes so many steps. begun: from `replica_of`; sample_s: seconds that a sample takes besides."""
+    from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
     from hpcai.train.training import batch_of, sample_buffer
 
@@ -107,7 +109,7 @@ def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[in
     rows = sample_buffer(dataset, options.batch, replica)
 
     def compute(at: int) -> Any:
-        x, target, samples = batch_of(dataset, options, replica, at, rows)
+        x, target, samples = batch_of(dataset, from_options.batching(options), replica, at, rows)
         time.sleep(sample_s * len(x))
         return train_step(replica, x, target, samples, at, options.lr)
 

@@ -29,6 +29,7 @@ from hpcai.comm.cost_model import Constants
 from hpcai.data.dataset import Dataset
 from hpcai.doctor.tuning import format_size
 from hpcai.train.options.parser import parse
+from hpcai.train.planning.from_options import plan_of
 
 TREE = FatTree()
 TAPERED = TREE._replace(uplinks=16)
@@ -130,7 +131,9 @@ def gpt2_trace(nodes: int, compress: str) -> StepTrace:
     no_labels = np.zeros(0, np.int64)
     dataset = Dataset("zeros", tokens, no_labels, tokens, no_labels, (options.context,), TOKENS, context=options.context)
     speed = RankSpeed(cores=2, computing_s=COMPUTING_S, coding_s=0.0)
-    return StepRehearsal(options, dataset, WorldShape(nodes, 1, nodes), Constants(), speed).trace(threads.alone())
+    return StepRehearsal(plan_of(options, dataset, nodes), dataset, WorldShape(nodes, 1, nodes), Constants(), speed).trace(
+        threads.alone()
+    )
 
 
 def weak_scaling() -> tuple[np.ndarray, np.ndarray]:

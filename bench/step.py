@@ -46,6 +46,7 @@ from hpcai.strategies.strategy import find_state
 from hpcai.train.builders.parts import build_model
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import parse
+from hpcai.train.planning import from_options
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
@@ -115,7 +116,7 @@ def compared(arguments: argparse.Namespace, comm: Communicator) -> tuple[dict[st
     parts.clear()
     if arguments.device != "cpu":
         return interleaved(comm, sides, arguments.blocks, arguments.steps), parts
-    arguments.operations = step_limit.operations(build_model(options, dataset), x)
+    arguments.operations = step_limit.operations(build_model(from_options.model(options), dataset), x)
     product, operations = step_limit.large_product()
     times = interleaved(comm, sides | {LIMIT: product}, arguments.blocks, arguments.steps)
     return times | {LIMIT: [seconds * arguments.operations / operations for seconds in times[LIMIT]]}, parts
@@ -153,7 +154,7 @@ def hpcai_side(
     options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset
 ) -> tuple[Callable[[], float], list[tuple[float, ...]]]:
     """Return a function that makes a step of hpcai, and a list that collects the step's time by phase."""
-    replica = new_replica(options, dataset, comm)
+    replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
     parts: list[tuple[float, ...]] = []
     base = find_state(replica.state, Sharded)
     assert base is not None
@@ -187,7 +188,7 @@ def torch_sides(
     torch = start_gloo(comm) if options.device == "cpu" else torch_on_gpu(comm)
     if torch is None:
         return {}
-    model = build_model(options, dataset)
+    model = build_model(from_options.model(options), dataset)
     initial = {key: torch.from_numpy(value.copy()) for key, value in views(models.initialise(model, 0), model.layout).items()}
     if options.model in CHANNELS:
         net, optimize = torch_images(torch, model, initial), momentum
@@ -223,7 +224,7 @@ def jax_side(options: Options, comm: Communicator, x: Any, y: Any, dataset: Data
     jax = jax_models.load(comm)
     if jax is None:
         return {}
-    model = build_model(options, dataset)
+    model = build_model(from_options.model(options), dataset)
     initial = {key: value.copy() for key, value in views(models.initialise(model, 0), model.layout).items()}
     name = f"JAX {jax.__version__}{' over Gloo' * (comm.size > 1)}"
     return {name: jax_models.step(jax, options, comm, model, initial, x, y)}

@@ -28,6 +28,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset, take
 from hpcai.train.options.parser import parse
+from hpcai.train.planning import from_options
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
@@ -45,7 +46,7 @@ class Side:
 
     def __init__(self, flags: str, dataset: Dataset, comm: Communicator):
         options = parse(flags.split())
-        self.replica = new_replica(options, dataset, comm)
+        self.replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
         self.batch = options.batch
         self.steps = itertools.count()
         self.batches = []

@@ -58,12 +58,13 @@ WARM, TIMED = 32, 32
 def begun(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
     """Return the options, data and a fresh replica, as a run begins."""
     from hpcai.train.options.parser import parse
+    from hpcai.train.planning import from_options, resolve
     from hpcai.train.replica import new_replica
     from hpcai.train.setup import data
 
     options = parse(flags.split())
-    dataset = data.broadcast_dataset(comm, lambda: data.load_local(options))
-    replica = new_replica(options, dataset, comm)
+    dataset = data.broadcast_dataset(comm, lambda: resolve.load_local(options))
+    replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
     replica.strategy.restored(replica.state)
     return options, dataset, replica
 
@@ -72,13 +73,14 @@ def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
     """Make these steps."""
     from hpcai.strategies.decentralised.replicas import DivergedReplicas
     from hpcai.strategies.strategy import find_state
+    from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
     from hpcai.train.training import batch_of, sample_buffer
 
     rows = sample_buffer(dataset, options.batch, replica)
 
     def compute(at: int) -> Any:
-        x, target, samples = batch_of(dataset, options, replica, at, rows)
+        x, target, samples = batch_of(dataset, from_options.batching(options), replica, at, rows)
         return train_step(replica, x, target, samples, at, options.lr)
 
     make_steps(replica, compute, numbers)

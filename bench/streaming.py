@@ -23,6 +23,7 @@ MODEL = "--layers 2 --width 64 --heads 2 --context 64 --batch 64 --optimizer ada
 
 def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
     """Return a function that makes a step of a fresh replica: it returns the seconds of waiting and the bytes sent."""
+    from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
     from hpcai.train.training import batch_of, sample_buffer
 
@@ -31,7 +32,7 @@ def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
 
     def step(at: int) -> tuple[float, int]:
         before = sent_bytes()
-        report = train_step(replica, *batch_of(dataset, options, replica, at, rows), at, options.lr)
+        report = train_step(replica, *batch_of(dataset, from_options.batching(options), replica, at, rows), at, options.lr)
         return report.comm_s, sent_bytes() - before
 
     return step

@@ -10,6 +10,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset, take
 from hpcai.train.options.parser import parse
+from hpcai.train.planning import from_options
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
@@ -25,7 +26,7 @@ class Training:
     def __init__(self, flags: str, comm: Communicator):
         self.options, self.comm = parse(flags.split()), comm
         self.dataset = _dataset(self.options.data, self.options.context or 128)
-        self.replica = new_replica(self.options, self.dataset, comm)
+        self.replica = new_replica(from_options.plan_of(self.options, self.dataset, comm.size), self.dataset, comm)
         self.steps, self._rng = 0, np.random.default_rng(self.options.seed)
 
     def step(self) -> float:

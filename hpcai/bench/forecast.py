@@ -33,10 +33,11 @@ from hpcai.core.text import counted, one_line
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.ops import blas
-from hpcai.train.builders import class_weights, parts
-from hpcai.train.options import parser as training_parser
+from hpcai.train.builders import parts
 from hpcai.train.options.options import Options
-from hpcai.train.setup import data
+from hpcai.train.plan import TrainingPlan
+from hpcai.train.planning import from_options, resolve
+from hpcai.train.planning.files import read_options
 
 PROGRAM = "hpcai.bench"
 MAX_NODES = 16_384
@@ -114,7 +115,7 @@ def _training_options(arguments: Sequence[str], ranks: int, batch_per_rank: int 
         if any(word.partition("=")[0] == "--batch" for word in arguments):
             raise UsageError("expected --batch-per-rank or --batch, got both; leave one out")
         arguments = [*arguments, "--batch", str(batch_per_rank * ranks)]
-    options = dataclasses.replace(training_parser.parse(arguments), resume="never", plot=False)
+    options = dataclasses.replace(read_options(arguments), resume="never", plot=False)
     require_modeled(options, ranks)
     if options.batch < ranks:
         raise UsageError(
@@ -166,15 +167,14 @@ def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
     """Return the forecast for each job of the request. Collective. Raises: UsageError, DataError."""
     machine = forecast_machine.find(comm, request.ranks_per_node, request.link)
     rows = []
-    loaded: tuple[Options, Dataset] | None = None
+    draft: TrainingPlan | None = None
     for shape, given in request.jobs.items():
-        if loaded is None or given.weights:  # the defaults of fine-tuning depend on the ranks
-            loaded = data.load_checked(given, comm, shape.ranks)
-            dataset = class_weights.resolve(*loaded, comm)
+        if draft is None or given.weights:  # the defaults of fine-tuning depend on the ranks
+            draft, dataset = resolve.draft(given, comm, shape.ranks)
             comm.on_all(lambda: _use_cores(request.speed))  # only now, since a user's model may have loaded a library
-        options = loaded[0] if given.weights else dataclasses.replace(loaded[0], batch=given.batch)
-        rows.append(_row(options, dataset, shape, request.speed, machine, comm))
-    model = parts.build_model(options, dataset)
+        plan = draft if given.weights else draft.for_ranks(shape.ranks)._replace(batching=from_options.batching(given))
+        rows.append(_row(plan, dataset, shape, request.speed, machine, comm))
+    model = parts.build_model(plan.model, dataset)
     return StepForecast(
         model=model.name,
         parameters=sum(slot.stop - slot.start for slot in model.layout.slots),
@@ -199,16 +199,16 @@ def _use_cores(speed: RankSpeed) -> None:
 
 
 def _row(
-    options: Options, dataset: Dataset, shape: WorldShape, speed: RankSpeed, machine: TargetMachine, comm: Communicator
+    plan: TrainingPlan, dataset: Dataset, shape: WorldShape, speed: RankSpeed, machine: TargetMachine, comm: Communicator
 ) -> ForecastRow:
     """Forecast one job. Collective."""
-    memory = JobMemory(options, dataset, shape)
+    memory = JobMemory(plan, dataset, shape)
     memory.require_room(comm)
     activation_bytes = comm.on_root(memory.activation_bytes)
     if speed.computing_s is None:
         memory.require_room(comm, activation_bytes)
 
-    rehearsal = StepRehearsal(options, dataset, shape, machine.chosen_by, speed)
+    rehearsal = StepRehearsal(plan, dataset, shape, machine.chosen_by, speed)
     trace = rehearsal.trace(comm)
     calls = trace.all_calls
     counts = {call: forecast_cost.count(call, machine.chosen_by) for call in set(calls)}
@@ -219,7 +219,7 @@ def _row(
     return ForecastRow(
         nodes=shape.nodes,
         ranks=shape.ranks,
-        batch=options.batch,
+        batch=plan.batching.size,
         samples=rehearsal.samples,
         step_s=time.step_s,
         computing_s=trace.computing_s,

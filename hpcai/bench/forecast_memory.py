@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import cast
 
 from hpcai.bench.forecast_rank import CallLog, RecordingRank
@@ -15,7 +14,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.train.builders import parts
 from hpcai.train.builders.device import ARRAYS
-from hpcai.train.options.options import Options
+from hpcai.train.plan import TrainingPlan
 from hpcai.train.rehearsal import dry_run
 from hpcai.train.replica import Replica
 from hpcai.train.setup import memory_check
@@ -28,23 +27,24 @@ PROCESS_BYTES = 90 << 20
 class JobMemory:
     """Predicts the memory of a node, by the trainer's own estimates."""
 
-    def __init__(self, options: Options, dataset: Dataset, shape: WorldShape):
-        self._options = options
+    def __init__(self, plan: TrainingPlan, dataset: Dataset, shape: WorldShape):
+        self._plan = plan
         self._dataset = dataset
         self._shape = shape
         rank = RecordingRank(shape, Constants(), CallLog())
-        self._need = memory_check.predict(options, dataset, cast(Communicator, rank))
+        self._need = memory_check.predict(plan, dataset, cast(Communicator, rank))
 
     def activation_bytes(self) -> int:
         """Return an estimate of a rank's activations."""
-        layers = dry_run.layer_summaries(parts.build_model(self._options, self._dataset), self._dataset)
-        of_rank = dataclasses.replace(self._options, batch=ceil_div(self._options.batch, self._shape.ranks), mesh="")
-        return dry_run.estimate_activation_bytes(of_rank, self._dataset, layers, ranks=1)
+        layers = dry_run.layer_summaries(parts.build_model(self._plan.model, self._dataset), self._dataset)
+        batching = self._plan.batching._replace(size=ceil_div(self._plan.batching.size, self._shape.ranks))
+        of_rank = self._plan.for_ranks(1)._replace(batching=batching)
+        return dry_run.estimate_activation_bytes(of_rank, self._dataset, layers)
 
     def require_room(self, comm: Communicator, activation_bytes: int = 0) -> None:
         """Raise UsageError if the ranks of `comm` cannot each hold a rank of the job. Collective."""
         need = self._need._replace(by_use=self._need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
-        if memory_check.shortage(self._options, need, comm):
+        if memory_check.shortage(self._plan, need, comm):
             rank_bytes = sum(need.by_use.values())
             raise UsageError(
                 f"expected free memory to rehearse a rank, got less than its {in_bytes(rank_bytes)}; a node of "

@@ -30,8 +30,9 @@ from hpcai.train import buckets
 from hpcai.train.builders import parts
 from hpcai.train.options.compatibility import spelled
 from hpcai.train.options.options import Options
+from hpcai.train.plan import TrainingPlan
+from hpcai.train.planning import checks
 from hpcai.train.replica import Replica, new_replica
-from hpcai.train.setup import data
 from hpcai.train.setup.auto_compress import BACKWARD_FRACTION
 from hpcai.train.step import train_step
 from hpcai.train.training import batch_of, sample_buffer
@@ -109,7 +110,7 @@ class RankSpeed(NamedTuple):
 
 def require_modeled(options: Options, ranks: int) -> None:
     """Raise UsageError for options that the trainer refuses on so many ranks, or that no forecast covers."""
-    data.check_options(options, ranks)
+    checks.require_ranks(options, ranks)
     settings = vars(options) | mesh.sizes(options.mesh, ranks)._asdict()
     for name in unmet(MODELED, settings):
         expected = allowed(MODELED[name])
@@ -123,16 +124,16 @@ class StepRehearsal:
     overlaps: whether the trainer reduces buckets on a thread there.
     """
 
-    def __init__(self, options: Options, dataset: Dataset, shape: WorldShape, constants: Constants, speed: RankSpeed):
+    def __init__(self, plan: TrainingPlan, dataset: Dataset, shape: WorldShape, constants: Constants, speed: RankSpeed):
         """constants: by which the trainer chooses its buckets and the thread."""
-        self._options = dataclasses.replace(options, compress_warmup_steps=0)
+        self._plan = plan._replace(compression=plan.compression._replace(warmup_steps=0))
         self._dataset = dataset
         self._speed = speed
         self._log = CallLog()
         rank = RecordingRank(shape, constants, self._log)
-        self.replica = new_replica(self._options, dataset, cast(Communicator, rank))
-        self.samples = ceil_div(options.batch, shape.ranks)
-        self.overlaps = _overlaps(options, self.replica, constants, speed.cores)
+        self.replica = new_replica(self._plan, dataset, cast(Communicator, rank))
+        self.samples = ceil_div(plan.batching.size, shape.ranks)
+        self.overlaps = _overlaps(plan, self.replica, constants, speed.cores)
         self._clock = _StepClock(self._log, self.replica.buckets)
         self.replica.carrier = self._clock if self.overlaps else Deferred()
         strategy = self.replica.strategy
@@ -147,7 +148,7 @@ class StepRehearsal:
         x, target = self._batch(comm)
         step = functools.partial(self._step, x, target)
         step(0)  # loads kernels, and finds the state that a user's model writes
-        is_coding_timed = self._speed.coding_s is None and self._options.compress != "none"
+        is_coding_timed = self._speed.coding_s is None and self._plan.compression.codec != "none"
         is_timed = self._speed.computing_s is None or is_coding_timed
         trace = _median_step(step, comm) if is_timed else step(1)
         if self._speed.computing_s is not None:
@@ -162,17 +163,17 @@ class StepRehearsal:
         """Return a rank's samples, which repeat if the data are few; none if the time of computing is given. Collective."""
         role = self.replica.role._replace(portion=(comm.rank, comm.size))
         reader = dataclasses.replace(self.replica, strategy=self.replica.strategy._replace(role=lambda state: role))
-        options = dataclasses.replace(self._options, batch=self.samples * comm.size)
+        batching = self._plan.batching._replace(size=self.samples * comm.size)
         buffer = sample_buffer(self._dataset, self.samples, reader)
         first_step = 0
-        x, target, _ = batch_of(self._dataset, options, reader, first_step, buffer)
+        x, target, _ = batch_of(self._dataset, batching, reader, first_step, buffer)
         is_timed = self._speed.computing_s is None and len(x) > 0
         index = np.arange(self.samples if is_timed else 0) % max(1, len(x))
         return x[index], target[index]
 
     def _step(self, x: Array, target: Array, step: int) -> StepTrace:
         self._clock.begin()
-        train_step(self.replica, x, target, self._options.batch, step, LR)
+        train_step(self.replica, x, target, self._plan.batching.size, step, LR)
         return self._clock.end()
 
 
@@ -225,13 +226,13 @@ class _StepClock(Deferred):
         return self._own_time() - self._began - self._coding_s
 
 
-def _overlaps(options: Options, replica: Replica, constants: Constants, cores: int) -> bool:
+def _overlaps(plan: TrainingPlan, replica: Replica, constants: Constants, cores: int) -> bool:
     """Return what `new_replica` decides if a rank has so many cores, and not those of this machine."""
-    if not parts.overlaps(options, replica.mesh):
+    if not parts.overlaps(plan.reduction.overlap, plan.strategy, replica.zero, replica.mesh):
         return False
     sent_bytes = [replica.buffers.grads[bucket].nbytes for bucket in replica.buckets]
     gain_s = buckets.overlap_gain_s(sent_bytes, replica.mesh.world.layout, constants, spare_core=cores > 1)
-    return options.overlap == "always" or gain_s > 0
+    return plan.reduction.overlap == "always" or gain_s > 0
 
 
 def _log_busy_rails(replica: Replica, layout: NodeLayout, log: CallLog) -> None:

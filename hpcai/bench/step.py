@@ -22,11 +22,12 @@ from hpcai.nn.models import Model
 from hpcai.optim import optimizers
 from hpcai.strategies.strategy import Batch
 from hpcai.train.history import Progress
-from hpcai.train.options.options import Options
 from hpcai.train.options.parser import from_values
-from hpcai.train.queued import QueuedSteps, can_queue
+from hpcai.train.plan import TrainingPlan
+from hpcai.train.planning.from_options import plan_of
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.step import train_step
+from hpcai.train.training import queued_steps
 
 INPUTS = 784
 CLASSES = 10
@@ -90,9 +91,9 @@ def random_samples(rank: int, batch: int) -> tuple[Array, Array, Dataset]:
 class TrainerStep:
     """The step of hpcai.train, on the same batch at each call."""
 
-    def __init__(self, options: Options, replica: Replica, x: Array, target: Array):
+    def __init__(self, plan: TrainingPlan, replica: Replica, x: Array, target: Array):
         self.replica = replica
-        self._queued = QueuedSteps(options, replica, Progress(), None) if can_queue(options, replica) else None
+        self._queued = queued_steps(plan, replica, Progress(), None)
         self.x = x
         self.target = target
         self.steps = 0
@@ -150,9 +151,10 @@ def _contest(setting: BenchSetting, width: int) -> Contest:
     options = from_values(values | {"device": setting.options.device})
     x, target, dataset = random_samples(comm.rank, setting.options.batch)
     batch = (to_library(x, mpi.xp), to_library(target, mpi.xp))
-    replica = new_replica(options, dataset, comm)
+    plan = plan_of(options, dataset, comm.size)
+    replica = new_replica(plan, dataset, comm)
     initial = np.array(to_host(replica.params))
-    own = TrainerStep(options, replica, *batch)
+    own = TrainerStep(plan, replica, *batch)
     rival = HandWrittenStep(mpi, replica.model, replica.params.copy(), *batch)
 
     own()

@@ -225,7 +225,7 @@ def read_environment() -> tuple[str | None, Path | None]:
     """
     value = os.path.expanduser(os.environ.get("HPCAI_DATA", ""))
     is_name = value in SOURCES or value.lower().startswith(tuple(f"{kind}:" for kind in kinds()))
-    is_folder = not is_name and ("/" in value or os.path.isdir(value))
+    is_folder = bool(value) and not is_name and ("/" in value or os.path.isdir(value))
     if is_folder and not os.path.isdir(value):
         raise UsageError(f"$HPCAI_DATA is {value!r}, which is no folder; expected a folder, or a data set as in csv:{value}")
     return (None if is_folder else value or None), (Path(value) if is_folder else None)

@@ -248,17 +248,17 @@ def sums_are_right(comm: Communicator, algorithm: str) -> bool:
 
 def predict(comm: Communicator, training: Sequence[str], args: argparse.Namespace) -> int:
     """Print the predicted step time of each --compress or --strategy for a training run. Return the number of failures."""
-    from hpcai.train.options.parser import parse
+    from hpcai.train.planning import files, resolve
     from hpcai.train.rehearsal import strategy_speed
-    from hpcai.train.setup import auto_compress, data
+    from hpcai.train.setup import auto_compress
 
     try:
-        options = comm.on_root(lambda: parse(training))
-        dataset = data.load(options, comm)
+        options = comm.on_root(lambda: files.read_options(training))
+        plan, dataset = resolve.draft(options, comm, comm.size)
         tables = [
             module.table for module, enabled in ((auto_compress, args.compress), (strategy_speed, args.strategy)) if enabled
         ]
-        text = "\n\n".join(table(options, dataset, comm) for table in tables)
+        text = "\n\n".join(table(plan, dataset, comm) for table in tables)
     except (HpcaiError, OSError, MemoryError) as error:
         if comm.rank == 0:
             print(f"hpcai.doctor: error: {one_line(error)}", file=sys.stderr)

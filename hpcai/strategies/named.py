@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.core.arena import Layout
-from hpcai.core.choices import OFF, WHOLE_MODEL, Allowed, Choice, allowed, because, other_than, values
+from hpcai.core.choices import OFF, WHOLE_MODEL, Allowed, Choice, allowed, because, other_than
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import DTYPES
 from hpcai.errors import UsageError
@@ -231,19 +231,19 @@ def row(name: str) -> Choice:
     return STRATEGIES[full]
 
 
-def has_servers(options: Any) -> bool:
-    """Return whether gradients go to parameter servers."""
-    return row(options.strategy) is STRATEGIES["ps:MODE"]
+def has_servers(name: str) -> bool:
+    """Return whether gradients go to parameter servers under this value of --strategy."""
+    return row(name) is STRATEGIES["ps:MODE"]
 
 
-def shards(options: Any) -> bool:
-    """Return whether ranks own different parts of the optimizer's state."""
-    return options.zero > 0 or has_servers(options)
+def shards(name: str, zero: int) -> bool:
+    """Return whether ranks own different parts of the optimizer's state, under this strategy and stage of ZeRO."""
+    return zero > 0 or has_servers(name)
 
 
-def workers(options: Any, ranks: int) -> int:
+def workers(name: str, servers: int, ranks: int) -> int:
     """Return how many of the data-parallel ranks compute gradients."""
-    return max(1, ranks - options.servers) if has_servers(options) else ranks
+    return max(1, ranks - servers) if has_servers(name) else ranks
 
 
 def affected_by(option: str) -> list[str]:
@@ -251,16 +251,17 @@ def affected_by(option: str) -> list[str]:
     return [name for name, choice in STRATEGIES.items() if option in choice.options]
 
 
-def synchronous_equivalent(options: Any) -> str:
-    """Return the value of --strategy with which a rehearsal can time single steps; often the options' own."""
-    return "ps" if has_servers(options) else "sync" if options.strategy == "hogwild" else str(options.strategy)
+def synchronous_equivalent(name: str) -> str:
+    """Return the value of --strategy with which a rehearsal can time single steps; often `name` itself."""
+    if has_servers(name):
+        return "ps"
+    return "sync" if name == "hogwild" else name
 
 
-def build(options: Any, inputs: StrategyInputs) -> Strategy:
-    """Return the strategy that the options name."""
-    choice = row(options.strategy)
-    settings = {name: value for name, value in values(choice, options).items() if name != "strategy_warmup_steps"}
-    strategy: Strategy = choice.make(inputs, options.strategy.partition(":")[2], **settings)
+def build(name: str, values: Mapping[str, Any], inputs: StrategyInputs) -> Strategy:
+    """Return the strategy of that name. values: of the options of its row."""
+    settings = {option: value for option, value in values.items() if option != "strategy_warmup_steps"}
+    strategy: Strategy = row(name).make(inputs, name.partition(":")[2], **settings)
     return strategy
 
 
@@ -268,31 +269,31 @@ MAX_GAP_RANKS = 256
 """The spectral gap is not computed for more ranks, since its cost grows with the cube of their number."""
 
 
-def remark(options: Any, replicas: int) -> str:
+def remark(name: str, replicas: int, servers: int, elastic: bool, seed: int) -> str:
     """Return a run's note about its strategy; empty for sync, and for a single replica."""
-    if options.strategy in ("sync", "hogwild") or replicas == 1:
+    if name in ("sync", "hogwild") or replicas == 1:
         return ""
-    if has_servers(options):
-        count, worker_count = options.servers, replicas - options.servers
-        unmirrored = count == 1 and options.elastic != "never" and options.strategy not in ("ps", "ps:sync")
+    if has_servers(name):
+        worker_count = replicas - servers
+        unmirrored = servers == 1 and elastic and name not in ("ps", "ps:sync")
         lost = ", whose loss would end the run; with --servers 2 each mirrors the other" * unmirrored
-        return f"--strategy {options.strategy}: {counted(worker_count, 'worker')}, then {counted(count, 'server')}{lost}"
-    note = f"--strategy {options.strategy}: evaluations and checkpoints are of the mean of {counted(replicas, 'replica')}"
-    topology = TOPOLOGIES.get(options.strategy.partition(":")[2])
+        return f"--strategy {name}: {counted(worker_count, 'worker')}, then {counted(servers, 'server')}{lost}"
+    note = f"--strategy {name}: evaluations and checkpoints are of the mean of {counted(replicas, 'replica')}"
+    topology = TOPOLOGIES.get(name.partition(":")[2])
     if topology is None or replicas > MAX_GAP_RANKS:
         return note
-    gap = spectral_gap(topology, replicas, options.seed)
+    gap = spectral_gap(topology, replicas, seed)
     return f"{note}; gossip brings them {gap:.1%} nearer to it in a step (the spectral gap)"
 
 
-def extra_arrays(options: Any) -> int:
+def extra_arrays(name: str, values: Mapping[str, Any], compress: str, dtype: str) -> int:
     """Return how many more parameter-sized arrays than sync a strategy needs on each rank. One of them holds the replica's own
     parameters while all ranks evaluate the agreed ones.
     """
-    kind = options.strategy.partition(":")[0]
+    kind = name.partition(":")[0]
     if kind in ("sync", "ps", "hogwild"):
         return 0
     if kind == "gossip":  # async: one outgoing array and one incoming
-        return 2 if options.strategy == "gossip:async" else 1 if options.compress == "none" else 4
-    momentum = kind == "diloco" and options.outer_momentum != 0
-    return 2 + momentum + (options.delay > 0 or options.dtype == "bf16")
+        return 2 if name == "gossip:async" else 1 if compress == "none" else 4
+    momentum = kind == "diloco" and values["outer_momentum"] != 0
+    return 2 + momentum + (values["delay"] > 0 or dtype == "bf16")

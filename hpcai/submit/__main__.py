@@ -33,6 +33,7 @@ from hpcai.submit.schedulers import SCHEDULERS
 from hpcai.submit.walltime import seconds
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import only_prints, parse
+from hpcai.train.planning.files import read_options
 
 MAX_COUNT = 1_000_000
 """The upper limit of the numbers of nodes, of ranks on a node, and of restarts."""
@@ -132,7 +133,7 @@ def _training(args: argparse.Namespace, training: list[str]) -> _Submission:
         raise UsageError("--log-dir: expected a program after --, got options of hpcai.train; give --run-dir after -- instead")
     checks.check_flags(training)
     runs = sweep.runs(training, args.sweep)
-    base_options = parse(training)
+    base_options = read_options(training)
     checks.check_launcher(base_options, args.launcher)
     folder = Path(str(base_options.run_dir)).absolute()
     job = _job(args, training, folder, base_options.elastic, [flags for flags, _ in runs if flags])

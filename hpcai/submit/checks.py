@@ -20,11 +20,11 @@ from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import walltime
-from hpcai.train.checkpoints import resume
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
+from hpcai.train.planning import from_options, resolve
+from hpcai.train.planning.checks import require_ranks
 from hpcai.train.reporting import curve
-from hpcai.train.setup import data as inputs
 
 SMALL_BYTES = 256 << 20
 """Data up to this size in bytes is read as training would read it; of larger data only the existence of the files is checked."""
@@ -87,13 +87,14 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     if options.resume not in ("never", "auto"):  # from a file of options; never is also the default
         raise UsageError(NO_RESUME)
     ranks = rank_failure.training_ranks(ranks, options.spare_ranks)
-    inputs.check_options(options, ranks)
+    require_ranks(options, ranks)
     if "USR1" not in options.signals:
         raise UsageError(f"the batch script asks training to leave by USR1; add it to --signals {','.join(options.signals)}")
     if options.plot:
         curve.require_matplotlib()
     dataset = data(options)
-    for folder in [*resume.folders(options), *(Path(path).parent for path in (options.metrics_file, options.trace_file) if path)]:
+    folders = from_options.origins(options).folder.local_folders()
+    for folder in [*folders, *(Path(path).parent for path in (options.metrics_file, options.trace_file) if path)]:
         _writable(folder)
     timing = walltime.measured(options, ranks)
     resumes = timing is not None and timing.folder == Path(str(options.run_dir))
@@ -146,7 +147,7 @@ def data(options: Options) -> Dataset | None:
         files = [] if own_name.is_own(options.data) else sources.files(options.data, data_dir)
         if sum(path.stat().st_size for path in files) > SMALL_BYTES:
             return None
-        return inputs.load_local(options)
+        return resolve.load_local(options)
     except (HpcaiError, OSError) as error:
         raise UsageError(str(error)) from None
 

@@ -13,9 +13,9 @@ from pathlib import Path
 from hpcai.checkpoint import naming
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import checks, walltime
-from hpcai.train.checkpoints import places
 from hpcai.train.options import parser
 from hpcai.train.options.options import Options
+from hpcai.train.planning import files, from_options
 
 NOT_FINISHED = 3
 """The exit code for a run that is not finished."""
@@ -30,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if parser.only_prints(argv):
         return 0
     try:
-        return 0 if finished(parser.parse(argv)) else NOT_FINISHED
+        return 0 if finished(files.read_options(argv)) else NOT_FINISHED
     except (HpcaiError, OSError) as error:
         print(f"hpcai.submit: cannot determine whether the run is finished: {error}", file=sys.stderr, flush=True)
         return 1
@@ -55,7 +55,7 @@ def finished(options: Options) -> bool:
     total = checks.total_steps(options, checks.data(options) if options.epochs else None)
     if total is None:
         raise UsageError(f"{options.data} is too large to count the steps of --epochs {options.epochs}")
-    names = places.open_store(options).names()
+    names = from_options.origins(options).folder.open_store().names()
     return max(steps, naming.step_of(names[-1]) if names else 0) >= total
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.submit.checks import NAME_BYTES
-from hpcai.train.options import parser
 from hpcai.train.options.options import RENAMED, Options
+from hpcai.train.planning.files import read_options
 
 FIXED = (
     "run-dir",
@@ -93,7 +93,7 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
 
     Without a sweep there is one run without further flags. Raises: UsageError for invalid options, and more than MAX_RUNS runs.
     """
-    base = parser.parse(arguments)
+    base = read_options(arguments)
     varied = axes(sweeps)
     if not varied:
         return [([], base)]
@@ -117,7 +117,7 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
         flags = [f"--{name}={value}" for name, value in pairs] + [f"--run-dir={Path(str(base.run_dir)) / subfolder}"]
         if base.checkpoint_dir:
             flags.append(f"--checkpoint-dir={base.checkpoint_dir.rstrip('/')}/{subfolder}")
-        tasks.append((flags, parser.parse([*arguments, *flags])))
+        tasks.append((flags, read_options([*arguments, *flags])))
     return tasks
 
 

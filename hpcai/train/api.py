@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import bundle, finding, format, weights
-from hpcai.comm import guest, job, votes
+from hpcai.comm import guest, job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import handles
@@ -168,7 +168,7 @@ class Trained:
             yield np.zeros((0, self.data.outputs))
             return
         if own_name.is_own(self.options.model or ""):  # its layers may be written for cupy
-            flat = to_library(flat, device.library_of(self.options))
+            flat = to_library(flat, device.library_of(self.options.device))
         _, state = untrained.separate(self.parameters)
         with untrained.substituted(untrained.access_of(self.model), state):  # a module may have been built anew, or used since
             yield from Predictor.local(self.model, flat).scores(rows)
@@ -290,9 +290,9 @@ def fit(
         finished.summary,
         finished.history,
         checkpoint if "://" in checkpoint else os.path.abspath(checkpoint),
-        parts.build_model(finished.options, finished.dataset),
+        parts.build_model(finished.model, finished.dataset),
         finished.dataset._replace(**empty),
-        finished.options,
+        finished.record.options,
         finished.comm,
         finished.digest,
     )
@@ -313,13 +313,10 @@ def _resolve_options(comm: Communicator, user_values: dict[str, Any], options: d
     """Return the options, the same on all ranks except for the user's objects, of which each rank keeps its own. Collective."""
     wrapped = {kind: own_name.as_option(value, kind) for kind, value in user_values.items() if value is not None}
     resolved = comm.on_root(lambda: parser.from_values(wrapped | data_files.with_loader_options(user_values["data"], options)))
-    are_objects = frozenset((kind, isinstance(wrapper, own_name.UserObject) or not wrapper) for kind, wrapper in wrapped.items())
-    _, *other_ranks = votes.distinct(comm, are_objects).values()
-    if other_ranks:
-        raise UsageError(
-            f"model, data or optimizer are not given in the same way on rank {other_ranks[0]} as on rank 0; "
-            "give the same on all ranks"
-        )
+    forms = {
+        kind: "an object" if isinstance(name, own_name.UserObject) or not name else "a name" for kind, name in wrapped.items()
+    }
+    comm.require_same("give model, data and optimizer in the same way on all ranks", **forms)
     if isinstance(wrapped.get("data"), own_name.UserObject):
         require_no_shards(comm, user_values["data"], SHARDING_ADVICE)
     _require_all_ranks(comm, resolved)

@@ -13,8 +13,8 @@ from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn.models import Model
+from hpcai.train.groups import EarlyStopping
 from hpcai.train.history import Progress
-from hpcai.train.options.options import Options
 
 HIGHER_IS_BETTER = ("validation_accuracy", "test_accuracy")
 """The metrics for which a larger value is better; for all other metrics a smaller value is better."""
@@ -23,37 +23,37 @@ CLEARLY_BETTER = 0.05
 """A run reports an earlier epoch if the last loss exceeds that epoch's by more than this fraction."""
 
 
-def metric(options: Options, validates: bool) -> str:
+def metric(settings: EarlyStopping, validates: bool) -> str:
     """Return the name of the metric that decides; "" without --keep-best and --patience.
 
     validates: whether the data have validation samples.
     """
-    if options.keep_best is None and options.patience is None:
+    if settings.keep_best is None and settings.patience is None:
         return ""
-    return options.keep_best or ("validation_loss" if validates else "test_loss")
+    return settings.keep_best or ("validation_loss" if validates else "test_loss")
 
 
-def require(options: Options, dataset: Dataset) -> None:
+def require(settings: EarlyStopping, dataset: Dataset) -> None:
     """Raise UsageError for a metric that cannot be computed on this data."""
-    name = metric(options, dataset.validates)
+    name = metric(settings, dataset.validates)
     if name.startswith("validation_") and not dataset.validates:
         raise UsageError(f"--keep-best {name} needs data for validation; give --validation FRACTION, as in --validation 0.1")
     if name in HIGHER_IS_BETTER and not dataset.classes:
         raise UsageError(f"--keep-best {name} is for classes, but these are regression targets; take {name.split('_')[0]}_loss")
 
 
-def require_accuracy(options: Options, model: Model) -> None:
+def require_accuracy(settings: EarlyStopping, model: Model) -> None:
     """Raise UsageError if accuracy is asked for and the model's loss does not count correct rows."""
-    name = options.keep_best or ""
+    name = settings.keep_best or ""
     if name in HIGHER_IS_BETTER and not model.loss.counts:
         raise UsageError(
             f"--keep-best {name} needs a model that predicts; {model.name} has no accuracy; take {name.split('_')[0]}_loss"
         )
 
 
-def update_best(progress: Progress, record: Mapping[str, Any], options: Options, whole: bool = True) -> None:
+def update_best(progress: Progress, record: Mapping[str, Any], settings: EarlyStopping, whole: bool = True) -> None:
     """Compare an epoch's metrics with the best so far. whole: whether the epoch is complete and counts for --patience."""
-    name = metric(options, "validation_loss" in record)
+    name = metric(settings, "validation_loss" in record)
     if not name:
         return
     if progress.best is not None and progress.best["metric"] != name:
@@ -68,16 +68,16 @@ def update_best(progress: Progress, record: Mapping[str, Any], options: Options,
         progress.waited = 0 if better else progress.waited + 1
 
 
-def patience_exhausted(progress: Progress, options: Options) -> bool:
+def patience_exhausted(progress: Progress, settings: EarlyStopping) -> bool:
     """Return whether the run ends early: --patience epochs have passed without a better one (Prechelt,
     doi:10.1007/3-540-49430-8_3).
     """
-    return options.patience is not None and progress.waited >= options.patience
+    return settings.patience is not None and progress.waited >= settings.patience
 
 
-def just_improved(progress: Progress, options: Options) -> bool:
+def just_improved(progress: Progress, settings: EarlyStopping) -> bool:
     """Return whether the best epoch has just ended, so that its checkpoint is due."""
-    return options.keep_best is not None and progress.best is not None and progress.best["step"] == progress.step
+    return settings.keep_best is not None and progress.best is not None and progress.best["step"] == progress.step
 
 
 def checkpoint(retention: Retention, step: int) -> str | None:
@@ -95,14 +95,14 @@ def checkpoint(retention: Retention, step: int) -> str | None:
     return None
 
 
-def better_epoch(history: Sequence[Mapping[str, Any]], options: Options, first_epoch: int = 1) -> str:
+def better_epoch(history: Sequence[Mapping[str, Any]], settings: EarlyStopping, first_epoch: int = 1) -> str:
     """Describe an earlier epoch whose loss on held-out samples was clearly lower than the last; empty if there is none.
 
     first_epoch: the number of the epoch with which `history` begins.
     """
     name = "validation_loss" if history and "validation_loss" in history[-1] else "test_loss"
     losses = [record.get(name, math.inf) for record in history]
-    if options.keep_best is not None or not losses or not 0 < min(losses) * (1 + CLEARLY_BETTER) < losses[-1]:
+    if settings.keep_best is not None or not losses or not 0 < min(losses) * (1 + CLEARLY_BETTER) < losses[-1]:
         return ""
     remedy = f"{'--validation 0.1 ' * (name == 'test_loss')}--keep-best validation_loss keeps the best epoch's checkpoint"
     best = min(losses)

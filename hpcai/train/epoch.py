@@ -25,8 +25,9 @@ from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
 from hpcai.strategies.strategy import find_state
 from hpcai.train import early_stopping, guard
+from hpcai.train.groups import ModelSettings
 from hpcai.train.history import Evaluation
-from hpcai.train.options.options import Options
+from hpcai.train.options.record import OptionsRecord
 from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import trace
@@ -51,7 +52,7 @@ def after_step(training: Training) -> None:
     due = training.is_due(training.progress.step) or signals.check(training.summed_votes, training.progress.step)
     if training.queued is not None and (due or training.summed_votes[signals.COMPARE]):
         training.queued.settle()
-    if training.options.guard:
+    if training.guard is not None:
         guard.after_step(training, bool(due))
     with training.replica.together():
         training.run.process_votes()
@@ -64,7 +65,7 @@ def after_step(training: Training) -> None:
 
 def before_first_step(training: Training) -> None:
     """Evaluate a language model that a fresh run has taken from --weights, so that later losses can be compared. Collective."""
-    if training.progress.step or not training.options.weights or not training.dataset.context or training.options.private:
+    if training.progress.step or not training.origins.weights or not training.dataset.context or training.privacy is not None:
         return
     with training.replica.together(), training.replica.agreed():
         test = evaluate(training.replica, training.placed)
@@ -75,20 +76,22 @@ def before_first_step(training: Training) -> None:
 
 
 def _evaluate_and_checkpoint(training: Training) -> None:
-    options, progress = training.options, training.progress
+    progress = training.progress
+    stopping = training.early_stopping
+    every = training.checkpointing.every_steps
     epoch_ends, partial_record = progress.step % training.per_epoch == 0, None
     if epoch_ends and progress.samples:
         _require_equal_replicas(training)
         epoch_record = _epoch_record(training)
-        early_stopping.update_best(progress, epoch_record, options)
+        early_stopping.update_best(progress, epoch_record, stopping)
         _close_epoch(training, epoch_record)
-    run_ends = progress.step == training.total or early_stopping.patience_exhausted(progress, options)
+    run_ends = progress.step == training.total or early_stopping.patience_exhausted(progress, stopping)
     if run_ends and progress.samples:  # the run ends within an epoch: in the checkpoint that epoch is still open
         partial_record = _epoch_record(training)
-    is_due = options.checkpoint_steps > 0 and (epoch_ends or progress.step % options.checkpoint_steps == 0)
-    training.run.conclude_step(checkpoint=is_due or early_stopping.just_improved(progress, options), last=run_ends)
+    is_due = every > 0 and (epoch_ends or progress.step % every == 0)
+    training.run.conclude_step(checkpoint=is_due or early_stopping.just_improved(progress, stopping), last=run_ends)
     if partial_record is not None:
-        early_stopping.update_best(progress, partial_record, options, whole=False)  # the checkpoint does not contain this either
+        early_stopping.update_best(progress, partial_record, stopping, whole=False)  # the checkpoint does not contain this either
         _close_epoch(training, partial_record)
 
 
@@ -110,9 +113,7 @@ def _epoch_record(training: Training) -> dict[str, Any]:
 def _require_equal_replicas(training: Training) -> None:
     """Raise RankMismatch, on all ranks, if replicas that hold the same parameters differ. Collective."""
     mesh = training.replica.mesh
-    if (
-        mesh.dp.size == 1 or training.options.zero or training.options.guard
-    ):  # one rank updates a shard; the guard has compared more
+    if mesh.dp.size == 1 or training.replica.zero or training.guard:  # one rank updates a shard; the guard has compared more
         return
     position = mesh.tp.rank, mesh.pp.rank
     checksum = shards.checksum(to_host(training.replica.params).view("u1").data)
@@ -143,21 +144,17 @@ class RunResult(NamedTuple):
     checkpoint: str
     digest: str
     dataset: Dataset
-    options: Options
+    model: ModelSettings
+    record: OptionsRecord
     comm: Communicator
 
 
 def finish(training: Training) -> RunResult:
     """Write and print the results of the whole run. Collective."""
-    options = training.options
     training.reporter.settle()
-    timelines = trace.gather(training.replica, all_ranks=bool(options.trace_file))
+    timelines = trace.gather(training.replica, all_ranks=training.reporter.files.trace_file is not None)
     with training.replica.agreed():
-        text = ""
-        if count := options.sample_bytes:
-            vocabulary = training.dataset.classes
-            tokens = training.tokens or data.tokens_of(options)
-            text = sample_text(_predictor(training.replica), tokens, vocabulary, options.context, count, options.seed)
+        text = _sampled_text(training)
         metrics = _detailed_metrics(training) | _early_stopping_summary(training)
     last = training.saver.store.path(naming.name_of(training.progress.step))
 
@@ -168,7 +165,26 @@ def finish(training: Training) -> RunResult:
         return summary, format.digest(last)
 
     summary, digest = training.comm.on_root(write_results)
-    return RunResult(summary, training.progress.history, last, digest, training.dataset, training.options, training.comm)
+    return RunResult(
+        summary,
+        training.progress.history,
+        last,
+        digest,
+        training.dataset,
+        training.model,
+        training.reporter.record,
+        training.comm,
+    )
+
+
+def _sampled_text(training: Training) -> str:
+    """Return the text of --sample-bytes, if any. Collective."""
+    sample = training.text_sample
+    if sample is None:
+        return ""
+    tokens = training.tokens or data.tokens_of(sample.data, training.origins)
+    context = sample.data.reading.context
+    return sample_text(_predictor(training.replica), tokens, training.dataset.classes, context, sample.tokens, sample.seed)
 
 
 def _detailed_metrics(training: Training) -> dict[str, Any]:
@@ -184,18 +200,19 @@ def _detailed_metrics(training: Training) -> dict[str, Any]:
 
 def _early_stopping_summary(training: Training) -> dict[str, Any]:
     """Return the summary's entries about the best epoch and an early end. Collective."""
-    progress, options = training.progress, training.options
+    progress = training.progress
+    stopping = training.early_stopping
     summary: dict[str, Any] = {}
-    if progress.best is not None and early_stopping.metric(options, training.dataset.validates):
+    if progress.best is not None and early_stopping.metric(stopping, training.dataset.validates):
         summary["best"] = dict(progress.best)
-        if options.keep_best is not None:
+        if stopping.keep_best is not None:
             step = progress.best["step"]
             summary["best"]["checkpoint"] = training.comm.on_root(
                 lambda: early_stopping.checkpoint(training.saver.retention, step)
             )
-    if early_stopping.patience_exhausted(progress, options):
+    if early_stopping.patience_exhausted(progress, stopping):
         summary["stopped_early"] = early_stopping.stop_reason(progress)
-    if better := early_stopping.better_epoch(progress.history, options, progress.omitted_epochs + 1):
+    if better := early_stopping.better_epoch(progress.history, stopping, progress.omitted_epochs + 1):
         summary["overfitting"] = better
     return summary
 

@@ -31,8 +31,7 @@ from hpcai.strategies.strategy import Batch, State, Totals, get_state
 from hpcai.strategies.wrappers.mixed import skips_overflow
 from hpcai.train import replay_random
 from hpcai.train import step as steps
-from hpcai.train.options import own_name
-from hpcai.train.options.options import Options
+from hpcai.train.groups import GuardSettings
 from hpcai.train.replica import Replica
 from hpcai.train.state import transfer
 from hpcai.train.training import Training, batch_of, sample_buffer
@@ -44,18 +43,15 @@ REPETITIONS = 16
 """Before a rank is blamed for a gradient of a user's model, all ranks repeat their own gradients this often."""
 
 
-def require_equal_arithmetic(options: Options, comm: Communicator) -> None:
+def require_equal_arithmetic(comm: Communicator) -> None:
     """Raise UsageError if ranks round differently, since a replay would then differ without a fault. Collective."""
-    if not options.guard:
-        return
-    libraries = f"numpy {np.__version__}, BLAS for {blas.architecture()}, kernels for {native.lanes()}"
-    kinds = votes.distinct(comm, f"{libraries}, threads: {blas.threads or 'default'}")
-    if len(kinds) > 1:
-        expected, actual, *_ = kinds
-        raise UsageError(
-            f"--guard expected the same arithmetic on all ranks, got ({expected}) on rank 0 and ({actual}) on rank "
-            f"{kinds[actual]}; take nodes of one kind, and set OMP_NUM_THREADS"
-        )
+    comm.require_same(
+        "--guard needs the same arithmetic on all ranks: take nodes of one kind, and set OMP_NUM_THREADS",
+        numpy=np.__version__,
+        BLAS=blas.architecture(),
+        kernels=native.lanes(),
+        threads=blas.threads or "default",
+    )
 
 
 def decide(training: Training, replica: Replica, x: Array, target: Array, batch: int, step: int) -> Totals:
@@ -63,7 +59,7 @@ def decide(training: Training, replica: Replica, x: Array, target: Array, batch:
 
     Raises: SilentCorruption, NonFiniteError, UsageError (gradients are random), on all ranks.
     """
-    if replica.guard.undoes and training.options.elastic == "never":  # otherwise the loop saves it
+    if replica.guard.undoes and not training.failures.is_elastic:  # otherwise the loop saves it
         replica.undo.save(step, entries := replica.persistent())
         replica.guard.undoes = replica.untrained.exists or any(entry.early for entry in entries)
     spike, fault = None, None
@@ -86,7 +82,7 @@ def decide(training: Training, replica: Replica, x: Array, target: Array, batch:
         _act(training, outcome, f"in step {step + 1:,}")
         replica.undo.restore(step, replica.persistent())
         x, target, batch = batch_of(
-            training.placed, training.options, replica, step, training.sample_buffer
+            training.placed, training.batching, replica, step, training.sample_buffer
         )  # the shares have changed
         spike, fault = None, None
     if spike is not None and math.isfinite(outcome.grad_norm) and not spike <= 2 * outcome.grad_norm:
@@ -101,7 +97,7 @@ def after_step(training: Training, due: bool) -> None:
     Raises: SilentCorruption, UsageError (updates are random), on all ranks.
     """
     if (due or training.replica.guard.checked == training.progress.step) and (fault := _state_fault(training.replica)):
-        if own_name.is_own(training.options.optimizer) and not fault.certain and training.replica.mesh.dp.size > 2:
+        if _settings(training).own_optimizer and not fault.certain and training.replica.mesh.dp.size > 2:
             raise UsageError(
                 f"--guard expected the same update on all ranks, but after step {training.progress.step:,} {fault.problem} "
                 "without a majority; your optimizer must be the same function on all ranks, "
@@ -110,11 +106,15 @@ def after_step(training: Training, due: bool) -> None:
         _act(training, fault, f"after step {training.progress.step:,}")
 
 
+def _settings(training: Training) -> GuardSettings:
+    assert training.guard is not None
+    return training.guard
+
+
 def _is_scheduled(training: Training, number: int) -> bool:
     """Return whether a step, counted from 1, is checked: regularly, and before a checkpoint that may be written."""
-    options = training.options
-    saves = options.checkpoint_steps or options.keep_best or options.patience
-    return number % options.guard_every == 0 or number == training.total or bool(saves and training.is_due(number))
+    saves = training.checkpointing.every_steps or training.early_stopping.keep_best or training.early_stopping.patience
+    return number % _settings(training).every == 0 or number == training.total or bool(saves and training.is_due(number))
 
 
 def _compare_norms(replica: Replica, norm: float) -> tuple[bool, bool]:
@@ -187,7 +187,7 @@ def _is_random(training: Training, fault: Fault, members: int, own_digest: Calla
     mesh = training.replica.mesh
     if fault.random and not training.replica.guard.passed:
         return True
-    if not own_name.is_own(training.options.model or ""):
+    if not _settings(training).own_model:
         return False
     if len(fault.ranks) * mesh.dp.size >= members * mesh.world.size and (fault.certain or members > 2):
         return True  # all ranks do not fail at once
@@ -209,7 +209,7 @@ def _share_of(training: Training, own: Batch, part: int, replayer: int) -> Batch
     if training.dataset.samples is None:
         most = -(-own.samples * max(replica.shares or [1]) // (sum(replica.shares) or dp.size))
         rows = sample_buffer(training.placed, most, replica)
-        return Batch(own.step, *batch_of(training.placed, training.options, replica, own.step, rows, part))
+        return Batch(own.step, *batch_of(training.placed, training.batching, replica, own.step, rows, part))
     forms = dp.allgather_object([(array.shape, array.dtype) for array in (own.x, own.target)])[part]
     for array in (own.x, own.target):
         dp.send(np.ascontiguousarray(array), replayer)
@@ -225,7 +225,7 @@ def _replay(training: Training, share: Batch, part: int) -> Hashable:
     first = sharding.shard_start(share.samples, part, replica.mesh.dp.size, shares=replica.shares)
     micros = steps.cut_micro_batches(share.x, share.target, first, replica.micro_batches)
     _, scale = steps.targets_and_scale(replica, share.target, share.samples, step)
-    with np.errstate(all="ignore"), _seeded(training.options, step, part):
+    with np.errstate(all="ignore"), _seeded(_settings(training), step, part):
         loss, _ = replica.pipeline.run(replica.plan, micros, replica.weights, replica.gradients, scale, step)
     return repr(float(loss)), *(verify.digest(replica.gradients.flat[bucket]) for bucket in replica.buckets)
 
@@ -248,7 +248,7 @@ def _verified_step(training: Training, share: Batch) -> tuple[Totals | NonFinite
     base = get_state(replica.state, Sharded)
     base.collectives = verified
     try:
-        with _seeded(training.options, share.step, replica.mesh.dp.rank), replica.untrained.watching():
+        with _seeded(_settings(training), share.step, replica.mesh.dp.rank), replica.untrained.watching():
             outcome = steps.decide_step(watched, share.x, share.target, share.samples, share.step)
     except NonFiniteError as error:
         outcome = error
@@ -257,11 +257,11 @@ def _verified_step(training: Training, share: Batch) -> tuple[Totals | NonFinite
     return outcome, (repr(watched.own_loss), *digests), verified.fault
 
 
-def _seeded(options: Options, step: int, part: int) -> contextlib.AbstractContextManager[None]:
+def _seeded(settings: GuardSettings, step: int, part: int) -> contextlib.AbstractContextManager[None]:
     """Return a context in which a user's model draws the same random numbers for this part of a step on any rank."""
-    if not own_name.is_own(options.model or ""):
+    if not settings.own_model:
         return contextlib.nullcontext()
-    return replay_random.seeded(hash((options.seed, step, part)))
+    return replay_random.seeded(hash((settings.seed, step, part)))
 
 
 def _state_fault(replica: Replica, early: bool = True) -> Fault | None:
@@ -305,10 +305,10 @@ def _act(training: Training, fault: Fault, when: str) -> None:
     error, guard = verify.as_error(world, fault), replica.guard
     ranks = {rank for rank in range(world.size) if world.transport.ranks[rank] in fault.ranks}
     remaining = sorted(set(range(world.size)) - ranks - guard.dropped)
-    if training.options.guard_action == "stop" or not fault.certain or ranks & guard.dropped or len(remaining) < 2:
+    if _settings(training).action == "stop" or not fault.certain or ranks & guard.dropped or len(remaining) < 2:
         error.args = (f"{error} {when}",)
         raise error
-    if training.options.elastic != "never":
+    if training.failures.is_elastic:
         _report(training, error, when, "left")
         training.run.events.flush()
         world.barrier()

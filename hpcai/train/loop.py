@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial
-from pathlib import Path
 from time import time
 from typing import Any, NamedTuple
 
@@ -30,20 +29,24 @@ from hpcai.errors import (
 from hpcai.monitor import Sink
 from hpcai.run import recovery, signals
 from hpcai.run.run import Run
-from hpcai.train import guard, step_functions
-from hpcai.train.builders import class_weights, device, parts
-from hpcai.train.checkpoints import resume, source_model
+from hpcai.train import step_functions
+from hpcai.train.builders import parts
+from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.checkpoints.undo import FolderUndo
 from hpcai.train.elastic import newcomers, recover, spares
 from hpcai.train.epoch import RunResult, after_step, before_first_step, finish
+from hpcai.train.groups import DataSettings, Failures
 from hpcai.train.history import Progress
-from hpcai.train.options import own_name, rank_limits
+from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
+from hpcai.train.plan import TrainingPlan
+from hpcai.train.planning import files, from_options, resolve
 from hpcai.train.private import budget
 from hpcai.train.replica import Replica, new_replica
-from hpcai.train.reporting import outputs, provenance
+from hpcai.train.reporting import outputs
 from hpcai.train.reporting.reporter import Reporter
-from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
+from hpcai.train.setup import data, memory_check
 from hpcai.train.training import Training
 
 
@@ -60,31 +63,31 @@ def run_to_end(options: Options, comm: Communicator, sinks: Sequence[Sink] = (),
     Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption, RanksLost, Leave, OSError.
     """
     with signals.recording(options.signals), unfailing("stdout", "stderr"):
-        if options.stall_timeout is not None:
-            comm.set_timeout(options.stall_timeout)
-        membership = recover.prepare(options, comm)
-        options, dataset = _resolve_with_data(options, comm, membership.target_size)
-        ranks = spares.training_ranks(options, dataset, membership, comm)
-        if ranks is None:
-            return continue_run(*spares.stand_by(options, dataset, membership), sinks)
+        options = files.complete_on_root(options, comm)
+        membership = _prepare_ranks(options, comm)
+        draft, dataset = resolve.draft(options, comm, membership.target_size)
 
-        with contextlib.closing(membership), _new_run(options, ranks, sinks) as run:
-            options = _resolve_with_checkpoint(options, dataset, ranks)
-            replica = _new_replica(options, dataset, ranks)
-            tokenizer = _read_tokenizer(options, ranks)  # a fresh run moves aside the files of --weights in its own folder
+        ranks = spares.training_ranks(draft, dataset, membership, comm)
+        if ranks is None:  # a spare rank waits until another one fails
+            return continue_run(*spares.stand_by(options.signals, dataset, membership), sinks)
 
-            undo = FolderUndo(options)
+        with contextlib.closing(membership), _new_run(draft, ranks, sinks) as run:  # locks the folder
+            plan = resolve.finalize(draft, dataset, ranks)
+            replica = _new_replica(plan, dataset, ranks)
+            tokenizer = _read_tokenizer(plan.data, plan.origins, plan.text_sample is not None, ranks)
+
+            undo = FolderUndo(plan.origins.folder, plan.outputs)
             ranks.on_root(undo.record)
-            progress = budget.start(options, dataset, replica, run) if options.private else resume.start(options, replica, run)
+            progress = _resume_or_start(run, plan, dataset, replica)  # a fresh run moves an earlier run's files aside
             with undo.on_refusal(lambda: progress.step > 0):
-                ranks.on_root(lambda: outputs.write_tokenizer(tokenizer.files, resume.folders(options)))
-                training = _new_training(run, options, dataset, replica, progress, membership)
+                ranks.on_root(lambda: outputs.write_tokenizer(tokenizer.files, plan.origins.folder.local_folders()))
+                training = _new_training(run, plan, dataset, replica, progress, membership)
             training.in_script = in_script
             training.tokens = tokenizer.tokens
 
             with undo.on_refusal(lambda: training.has_begun), training.reporter.closing():
                 _begin(training)
-                return _train_surviving(training)
+                return _train_surviving(training)  # steps, evaluations, checkpoints, recoveries, and the summary
 
 
 def continue_run(
@@ -100,12 +103,11 @@ def continue_run(
 
     is_replacement: whether this rank was started after a failure; otherwise it was a spare rank.
     """
-    options = invitation.options
-    if options.stall_timeout is not None:
-        comm.set_timeout(options.stall_timeout)
-    joining = _new_run(options, comm, sinks).joining(invitation.token, invitation.progress.step)
+    plan = invitation.plan
+    _set_timeout(plan.failures, comm)
+    joining = _new_run(plan, comm, sinks).joining(invitation.token, invitation.progress.step)
     with contextlib.closing(membership), joining as run:
-        training = _new_training(run, options, dataset, replica, invitation.progress, membership)
+        training = _new_training(run, plan, dataset, replica, invitation.progress, membership)
         training.summed_votes = invitation.summed_votes
         training.lost = invitation.lost
         training.failed_at = invitation.failed_at
@@ -118,53 +120,54 @@ def continue_run(
             return _train_surviving(training)
 
 
-def _resolve_with_data(options: Options, comm: Communicator, ranks: int) -> tuple[Options, Dataset]:
-    """Load the data, and settle the options that depend on them. Writes nothing. Collective. ranks: how many train."""
-    options = device.resolve(options, comm)
-    guard.require_equal_arithmetic(options, comm)
-    options, dataset = data.load_checked(options, comm, ranks)
-    if options.private:
-        comm.on_root(lambda: budget.require(options, dataset))
-    dataset = class_weights.resolve(options, dataset, comm)
-    if options.elastic == "grow" and dataset.samples is not None:
-        own_name.require_names({"--data": options.data})
-    return options, dataset
+def _prepare_ranks(options: Options, comm: Communicator) -> Membership:
+    """Return the ranks that train and those that wait, prepared for stalls and failures. Collective. Raises: UsageError."""
+    failures = from_options.failures(options)
+    _set_timeout(failures, comm)
+    if failures.elastic == "grow":
+        own_name.require_names({"--model": options.model or "", "--optimizer": options.optimizer})
+    return recover.prepare(failures, comm)
 
 
-def _resolve_with_checkpoint(options: Options, dataset: Dataset, comm: Communicator) -> Options:
-    """Settle the options that depend on the resumed checkpoint or on --weights, once the folder is locked. Collective."""
-    comm.on_root(lambda: outputs.require_writable(options))
-    options = kept_zeros.resolve(options, comm)
-    memory_check.require(options, dataset, comm)
-    source_model.download(options.weights, comm)
-    options = auto_compress.resolve(options, dataset, comm)
-    comm.on_root(lambda: provenance.for_options(options))  # takes time at the first call, which should not be in a step
-    return options
+def _set_timeout(failures: Failures, comm: Communicator) -> None:
+    if failures.stall_timeout_s is not None:
+        comm.set_timeout(failures.stall_timeout_s)
 
 
-def _new_run(options: Options, comm: Communicator, sinks: Sequence[Sink]) -> Run:
+def _new_run(plan: TrainingPlan, comm: Communicator, sinks: Sequence[Sink]) -> Run:
+    folder = plan.origins.folder
+    monitoring = plan.outputs.monitoring
     return Run(
-        Path(options.run_dir or "runs"),
+        folder.run_dir,
         comm,
-        resume=options.resume,
+        resume=folder.resume,
         checkpoint_minutes=None,
-        checkpoint_dir=options.checkpoint_dir,
-        keep_checkpoints=options.keep_checkpoints,
-        signals=options.signals,
-        metrics_file=options.metrics_file,
-        metrics_textfile=options.metrics_textfile,
-        metrics_port=options.metrics_port,
-        tensorboard=options.tensorboard,
+        checkpoint_dir=folder.checkpoint_dir,
+        keep_checkpoints=plan.checkpointing.keep,
+        signals=plan.checkpointing.signals,
+        metrics_file=monitoring.metrics_file,
+        metrics_textfile=monitoring.textfile,
+        metrics_port=monitoring.port,
+        tensorboard=monitoring.tensorboard,
         sinks=sinks,
         as_command=True,
     )
 
 
-def _new_replica(options: Options, dataset: Dataset, comm: Communicator) -> Replica:
-    replica = new_replica(options, dataset, comm, resume.cut(options, comm), bucket_bytes=resume.bucket_bytes(options, comm))
+def _new_replica(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> Replica:
+    cut = resume.cut(plan.origins, plan.parallelism, comm)
+    replica = new_replica(plan, dataset, comm, cut, bucket_bytes=resume.bucket_bytes(plan.origins, comm))
     if comm.rank == 0:
-        rank_limits.warn(options, replica.mesh.dp.size)
+        plan.record.warn_of_rank_limits(replica.mesh.dp.size)
     return replica
+
+
+def _resume_or_start(run: Run, plan: TrainingPlan, dataset: Dataset, replica: Replica) -> Progress:
+    """Fill the replica from the resumed checkpoint or from --weights, if any, and return the progress. Collective."""
+    if plan.privacy is None:
+        return resume.start(plan.origins, plan.record, replica, run)
+    rate = min(1.0, plan.batching.size / dataset.train_samples)
+    return budget.start(plan.privacy, rate, plan.total_steps, plan.origins, plan.record, replica, run)
 
 
 class _RunTokenizer(NamedTuple):
@@ -174,33 +177,39 @@ class _RunTokenizer(NamedTuple):
     tokens: Tokens | None
 
 
-def _read_tokenizer(options: Options, comm: Communicator) -> _RunTokenizer:
-    files: dict[str, bytes] = {}
-    comm.on_root(lambda: files.update(outputs.tokenizer_files(data.tokenizer(options), data.chat_template(options))))
-    tokens = comm.on_all(lambda: data.tokens_of(options)) if options.sample_bytes else None
-    return _RunTokenizer(files, tokens)
+def _read_tokenizer(settings: DataSettings, origins: Origins, samples_text: bool, comm: Communicator) -> _RunTokenizer:
+    """Read the tokenizer before a fresh run moves aside the files of --weights in its own folder. Collective."""
+    contents: dict[str, bytes] = {}
+
+    def read() -> None:
+        contents.update(outputs.tokenizer_files(data.tokenizer(settings, origins), data.chat_template(settings, origins)))
+
+    comm.on_root(read)
+    tokens = comm.on_all(lambda: data.tokens_of(settings, origins)) if samples_text else None
+    return _RunTokenizer(contents, tokens)
 
 
 def _new_training(
-    run: Run, options: Options, dataset: Dataset, replica: Replica, progress: Progress, membership: Membership
+    run: Run, plan: TrainingPlan, dataset: Dataset, replica: Replica, progress: Progress, membership: Membership
 ) -> Training:
-    per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
-    total = parts.total_steps(options, dataset)
-    reporter = Reporter(run, options, dataset, replica, progress, total, per_epoch)
-    return Training(run, options, dataset, membership, replica, progress, reporter, parts.build_schedule(options, total), total)
+    total = plan.total_steps
+    per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
+    reporter = Reporter(run, plan.reports, plan.outputs, plan.record, dataset, replica, progress, total, per_epoch)
+    return Training(run, plan, dataset, membership, replica, progress, reporter, parts.build_schedule(plan.lr, total), total)
 
 
 def _begin(training: Training) -> None:
     """Check that checkpoints can be written, open the reports, and evaluate the model of --weights. Collective."""
     run = training.run
+    origins = training.origins
     steps_are_left = run.step < training.total
-    if run.comm.on_root(lambda: resume.is_outdated(training.options, training.saver.store, run.step)):
+    if run.comm.on_root(lambda: resume.is_outdated(origins, training.saver.store, run.step)):
         run.saved_step = -1
     if steps_are_left:
         run.prepare_checkpoints(training.checkpoints_to_fit())
-    run.comm.on_root(training.reporter.open)
-    if training.options.private:
-        run.comm.on_root(lambda: budget.announce(training))
+    run.comm.on_root(lambda: training.reporter.open(resume.changed(origins, training.plan.record, run.step)))
+    if training.privacy is not None:
+        run.comm.on_root(lambda: budget.announce(training, has_weights=origins.weights is not None))
     if steps_are_left:
         run.leave_branch()
     before_first_step(training)
@@ -209,7 +218,7 @@ def _begin(training: Training) -> None:
 def _train_surviving(training: Training) -> RunResult:
     """Continue the run to its end. With --elastic it continues after ranks fail, if it can."""
     with _naming_last_checkpoint(training), training.run.voting():
-        if training.options.elastic == "never":
+        if not training.failures.is_elastic:
             return _train_and_finish(training)
         timeouts.survive_timeouts()
         return recovery.survive(training.membership, partial(_train_and_finish, training), partial(_recover, training))
@@ -251,7 +260,7 @@ def _train_and_finish(training: Training) -> RunResult:
 
 def _release_replacements(training: Training, comm: Communicator) -> Communicator | None:
     """Return a communicator of the ranks that continue with their program; None on a rank that does not."""
-    return comm if training.options.elastic != "grow" else job.release_newcomers(comm, training.is_replacement)
+    return comm if training.failures.elastic != "grow" else job.release_newcomers(comm, training.is_replacement)
 
 
 def _train(training: Training) -> None:
@@ -264,7 +273,7 @@ def _train(training: Training) -> None:
             training.membership.given_up.clear()
             after_step(training)
     except MemoryError as error:
-        raise memory_check.out_of_memory(training.options, training.progress.step, error) from None
+        raise memory_check.out_of_memory(training.model, training.progress.step, error) from None
     except Leave:
         with contextlib.suppress(OSError, RankFailed):  # the reserved steps then count as made
             budget.settle(training)
@@ -293,6 +302,6 @@ def _naming_last_checkpoint(training: Training) -> Iterator[None]:
                 f"{error}; {checkpoint}. Start again with --resume auto; in Slurm add --exclude={','.join(error.hosts)}",
             )
             raise
-        uses_fp16 = "fp16" in (training.options.compress, *(choice for _, choice in training.options.compress_layers))
+        uses_fp16 = "fp16" in training.plan.compression.all_codecs
         advice = "--compress bf16, since fp16 ends at 65504, or " if uses_fp16 else ""
         raise NonFiniteError(f"{error}; {checkpoint}. Try {advice}a smaller --lr or --clip-norm 1") from None

@@ -31,9 +31,8 @@ from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state, get
 from hpcai.strategies.wrappers.calibrated import Calibrated
 from hpcai.strategies.wrappers.mixed import Mixed, skips_overflow
 from hpcai.train import step as steps
+from hpcai.train.groups import Failures, OptimizerSettings, StrategySettings
 from hpcai.train.history import Progress
-from hpcai.train.options import own_name
-from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
 from hpcai.train.reporting.reporter import Reporter
 
@@ -44,17 +43,16 @@ SHORTEST_STEP_S = 1e-6
 """About the resolution of CUDA's events."""
 
 
-def can_queue(options: Options, replica: Replica) -> bool:
+def can_queue(replica: Replica, strategy: StrategySettings, optimizer: OptimizerSettings, failures: Failures) -> bool:
     """Return whether the run is on a GPU, and the host needs none of a step's numbers before the update."""
-    if namespace(replica.params) is np or options.strategy != "sync":
+    if namespace(replica.params) is np or not strategy.is_sync:
         return False
     host_decides = (
-        options.private,
-        options.elastic != "never",  # survivors finish a step from its totals
+        failures.is_elastic,  # survivors finish a step from its totals
         replica.balance is not None,  # it times each rank's own work
         replica.grain > 0,  # it repeats a step whose gradients do not fit the integers
         find_state(replica.state, Calibrated) is not None,  # the ranges are host arrays
-        own_name.is_own(options.optimizer),  # its scale is a number
+        optimizer.is_own,  # its scale is a number
         replica.untrained.exists,
     )
     return not any(host_decides)
@@ -85,13 +83,15 @@ class _Pending(NamedTuple):
 class QueuedSteps:
     """Makes the steps of one replica on a GPU, counts them in `progress`, and reports them. Creating it is collective."""
 
-    def __init__(self, options: Options, replica: Replica, progress: Progress, reporter: Reporter | None):
+    def __init__(
+        self, replica: Replica, progress: Progress, reporter: Reporter | None, *, own_model: bool, zero: int, prunes: bool
+    ):
         self._replica, self._progress, self._reporter = replica, progress, reporter
         self._xp = xp = namespace(replica.params)
         self._base = get_state(replica.state, sharded.Sharded)
         self._mixed = find_state(replica.state, Mixed)
         self._pending: _Pending | None = None
-        self._is_builtin = not own_name.is_own(options.model or "")
+        self._is_builtin = not own_model
         self._checked_forms: set[tuple[Any, ...]] = set()
         self._events = [_Events(*(xp.cuda.Event() for _ in _Events._fields)) for _ in range(2)]
 
@@ -105,7 +105,7 @@ class QueuedSteps:
         self._class_weights = None if weights is None else to_library(weights, xp)
 
         # Casts to 16 bits need no pass of their own, unless something else changes the arrays in between.
-        is_plain = self._mixed is not None and options.zero < 2 and options.prune is None
+        is_plain = self._mixed is not None and zero < 2 and not prunes
         self._norm_narrows = is_plain and replica.mesh.world.size == 1
         update_rounds = is_plain and replica.optimizer_name in ELEMENTWISE
         self._scale = DeviceScale(self._decision[2], replica.buffers.stored if update_rounds else None)

@@ -13,13 +13,14 @@ from hpcai.comm import votes
 from hpcai.comm.background import Background, Deferred
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena
-from hpcai.core.xp import DTYPES, Array, namespace, to_library
+from hpcai.core.xp import Array, namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents
 from hpcai.nn import half, models, quantising, rounding, tf32, untrained
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.ops import blas
+from hpcai.parallel import mesh as meshes
 from hpcai.parallel import stages as parallel_stages
 from hpcai.parallel import tensor, zero
 from hpcai.parallel.mesh import Mesh
@@ -44,10 +45,10 @@ from hpcai.train.balance import Balance
 from hpcai.train.buckets import BUCKET_BYTES
 from hpcai.train.builders import base_model, device, parts, teacher, user_objects
 from hpcai.train.builders.base_model import BaseModel
-from hpcai.train.options import own_name
-from hpcai.train.options.options import Options
+from hpcai.train.groups import Compute
+from hpcai.train.plan import TrainingPlan
 from hpcai.train.state.snapshot import Snapshot, Undo
-from hpcai.train.state.untrained import UntrainedState
+from hpcai.train.state.untrained import UntrainedRules, UntrainedState
 
 UNITS, SMALLEST_UNIT_BYTES = 16, 1 << 18
 """Shards of gradients and parameters are sent in about UNITS units, but none smaller than this."""
@@ -99,6 +100,8 @@ class Replica:
     grain: int
     micro_batches: int
     chunks: int
+    pipeline_schedule: str
+    zero: int
     reduction: str
     algorithm: str
     optimizer_name: str
@@ -177,7 +180,7 @@ class Replica:
 
 
 def new_replica(
-    options: Options,
+    plan: TrainingPlan,
     dataset: Dataset,
     comm: Communicator,
     cut: Cut = None,
@@ -192,50 +195,66 @@ def new_replica(
     gpu: the number of this rank's GPU; None: the ranks of a node take them in turn.
     Raises: UsageError if model and mesh are incompatible.
     """
-    mesh, xp = parts.build_mesh(options, comm), device.library(options, comm, gpu)
-    storage = np.dtype(DTYPES[options.dtype])
-    dtype = np.dtype(np.float32) if options.dtype in rounding.STORAGE else storage
+    mesh = meshes.mesh(comm, plan.parallelism.axes)
+    xp = device.library(plan.compute, comm, gpu)
+    storage = plan.compute.stored
+    dtype = plan.compute.summed
+
     split = tensor.split(mesh.tp)
-    whole, parent = teacher.with_teacher(parts.build_model(options, dataset, split), options, comm, dtype, xp)
+    whole = parts.build_model(plan.model, dataset, split)
+    user_objects.require_supported(whole, plan.parallelism.recompute, plan.compute.dtype, plan.compute.device)
+    whole, parent = teacher.with_teacher(whole, plan.teacher, comm, dtype, xp)
     if storage != dtype and xp is np:
         whole = rounding.rounding(whole, storage)
-    whole, ranges = quantising.quantising(whole, options.quantize)
-    model, stages, cut = parts.build_stages(options, dataset, whole, mesh, dtype, cut, xp)
-    if options.lora_rank:
-        base = base_model.load(options, dataset, model, whole, mesh, dtype, base, xp)
-        model, whole = base_model.adapted(options, model, whole, base, split, mesh)
+    whole, ranges = quantising.quantising(whole, plan.compute.quantize)
+    model, stages, cut = parts.build_stages(plan.parallelism, plan.batching.size, dataset, whole, mesh, dtype, cut, xp)
+    if plan.lora is not None:
+        base = base_model.load(plan.lora, plan.origins, dataset, model, whole, mesh, dtype, base, xp)
+        model, whole = base_model.adapted(plan.lora.adapters, model, whole, base, split, mesh)
         stages = stages._replace(model=model)
-    optimizer = parts.build_optimizer(options, model)
-    overlap = parts.overlaps(options, mesh)
-    bucket_bytes = options.bucket_bytes or bucket_sizes.choose_size(mesh.world, overlap, bucket_bytes)
-    buckets, units = _buckets_and_units(options, model, dtype, storage, bucket_bytes)
-    if overlap and options.overlap == "auto":
+    optimizer = parts.build_optimizer(plan.optimizer, model, device.library_of(plan.compute.device))
+
+    reduction = plan.reduction
+    overlap = parts.overlaps(reduction.overlap, plan.strategy, plan.parallelism.zero, mesh)
+    bucket_bytes = reduction.bucket_bytes or bucket_sizes.choose_size(mesh.world, overlap, bucket_bytes)
+    buckets = arena.buckets(model.layout, dtype.itemsize, bucket_bytes)
+    units = buckets if plan.parallelism.zero < 2 else _units(model, storage, reduction.bucket_bytes)
+    if overlap and reduction.overlap == "auto":
         sent_bytes = [storage.itemsize * (bucket.stop - bucket.start) for bucket in buckets]
         overlap = bucket_sizes.overlap_pays(mesh.world, sent_bytes, on_gpu=xp is not np)
-    if xp is not np and mesh.world.size > 1 and options.overlap != "never":  # the thread takes no core from a GPU's backward
+    if xp is not np and mesh.world.size > 1 and reduction.overlap != "never":  # the thread takes no core from a GPU's backward
         overlap = votes.all_true(mesh.world, mesh.world.transport.serves_threads())
-    initial = models.initialise(model, options.seed, dtype)
-    if own_name.is_own(options.model or ""):
+
+    initial = models.initialise(model, plan.model.seed, dtype)
+    if plan.model.is_own:
         user_objects.synchronize_model(model, initial, mesh.dp)
-    untrained_state = UntrainedState(untrained.access_of(model), _constants(model, whole, base), options, mesh.dp)
-    if own_name.is_own(options.model or "") and not options.private:
-        _try_own_model(options, model, initial, dataset, mesh)
+    rules = UntrainedRules(
+        is_sync=plan.strategy.is_sync,
+        is_guarded=plan.guard is not None,
+        is_robust=plan.robust is not None,
+        is_private=plan.privacy is not None,
+    )
+    untrained_state = UntrainedState(untrained.access_of(model), _constants(model, whole, base), rules, mesh.dp)
+    grain = plan.compression.fixed_micro_batch
+    is_divided = mesh.dp.size * plan.parallelism.micro_batches > 1 or grain > 0
+    if plan.model.is_own and is_divided and not rules.is_private:
+        _try_own_model(model, initial, dataset, mesh, plan.compute.device, tolerant=rules.is_guarded or rules.is_robust)
     initial = to_library(initial, xp)
     activations = dtype if xp is np else storage
     if xp is not np:
-        model = _for_tensor_cores(options, model, storage)
+        model = _for_tensor_cores(plan.compute, model)
         stages = stages._replace(model=model)
-    setup = Setup(model, mesh, initial, dtype, storage, optimizer, buckets, units, options.allreduce_algorithm, options.clip_norm)
-    if _has_prefix(options, setup):
+
+    setup = Setup(model, mesh, initial, dtype, storage, optimizer, buckets, units, reduction.algorithm, plan.optimizer.clip_norm)
+    is_plain_sum = plan.strategy.is_sync and plan.compression.codec == "none" and not plan.parallelism.zero
+    if is_plain_sum and not rules.is_robust and not rules.is_private and _can_have_prefix(setup):
         setup = setup._replace(prefix=step_sums.PREFIX_SIZE)
     parameter = parallel_stages.tied_parameter(model, whole, mesh)
-    strategy = _strategy(options, setup, whole, parameter)
-    if options.prune is not None:
-        plan = parts.build_pruning(options, parts.total_steps(options, dataset))
-        strategy = pruned(strategy, plan, whole, _left_out(model, mesh, parameter))
+    strategy = _strategy(plan, setup, whole, parameter)
+    if plan.pruning is not None:
+        strategy = pruned(strategy, plan.pruning, whole, _left_out(model, mesh, parameter))
     if ranges is not None:
         strategy = calibrated(strategy, ranges)
-    grain = options.fixed_micro_batch if options.compress == "reproducible" else 0
     if grain:
         blas.limit_threads(1)  # so that every rank multiplies matrices alike
     state = strategy.init(setup)
@@ -245,38 +264,40 @@ def new_replica(
         model=model,
         pipeline=Pipeline(stages, mesh.pp, activations, xp),
         evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, activations, xp),
-        plan=parts.build_plan(options, mesh),
+        plan=parts.build_plan(plan.parallelism, mesh),
         strategy=strategy,
         state=state,
         starts=models.starts(model),
-        buckets=buckets if options.zero < 2 else [],
+        buckets=buckets if plan.parallelism.zero < 2 else [],
         carrier=Background() if overlap else Deferred(),
         grain=grain,
-        micro_batches=options.micro_batches,
-        chunks=options.pipeline_chunks or 1,
-        reduction=options.loss_reduction,
-        algorithm=options.allreduce_algorithm,
+        micro_batches=plan.parallelism.micro_batches,
+        chunks=plan.parallelism.chunks,
+        pipeline_schedule=plan.parallelism.pipeline_schedule,
+        zero=plan.parallelism.zero,
+        reduction=reduction.loss,
+        algorithm=reduction.algorithm,
         optimizer_name=optimizer.name,
         snapshot=Snapshot(xp, comm.transport),
         cut=cut,
         untrained=untrained_state,
         undo=Undo(untrained=untrained_state),
-        balance=_balance(options, dataset, mesh, grain or 1),
+        balance=_balance(plan.batching.size, dataset, mesh, grain or 1) if plan.parallelism.balances else None,
         encoding=dataset.encoding,
         contents=dataset.contents,
         inputs=dataset.inputs,
         teacher=parent,
         base=base,
         bucket_bytes=bucket_bytes,
-        prefix=_prefix(options, setup, state.buffers),
+        prefix=_prefix(setup, state.buffers, rides=not plan.failures.is_elastic and not rules.is_guarded),
     )
 
 
-def _for_tensor_cores(options: Options, model: Model, storage: np.dtype) -> Model:
+def _for_tensor_cores(compute: Compute, model: Model) -> Model:
     """Return the model as a GPU runs it under --dtype and --tf32."""
-    if options.dtype in rounding.STORAGE:
-        model = half.in_16_bits(model, storage)
-    return tf32.with_tf32(model) if options.tf32 else model
+    if compute.is_half:
+        model = half.in_16_bits(model, compute.stored)
+    return tf32.with_tf32(model) if compute.tf32 else model
 
 
 def _constants(model: Model, whole: Model, base: BaseModel | None) -> dict[str, Array]:
@@ -288,82 +309,74 @@ def _constants(model: Model, whole: Model, base: BaseModel | None) -> dict[str, 
     return {name: array for name, array in constants.items() if array is not None}
 
 
-def _try_own_model(options: Options, model: Model, initial: Array, dataset: Dataset, mesh: Mesh) -> None:
+def _try_own_model(model: Model, initial: Array, dataset: Dataset, mesh: Mesh, on_device: str, tolerant: bool) -> None:
     """Raise UsageError if the result of a user's model would depend on how ranks divide a batch. Collective."""
-    if mesh.dp.size * options.micro_batches == 1 and options.compress != "reproducible":
-        return
     user_objects.require_sum(model, initial, dataset, mesh.dp)
-    if mesh.only_dp and mesh.dp.size > 1 and options.device == "cpu":
-        tolerant = options.guard or options.robust is not None
+    if mesh.only_dp and mesh.dp.size > 1 and on_device == "cpu":
         user_objects.require_same_function(model, initial, dataset, mesh.dp, tolerant)
 
 
-def _has_prefix(options: Options, setup: Setup) -> bool:
-    """Return whether the last bucket can sum the loss and the votes: a plain all-reduce of f32 or f64 on the host, by all ranks.
+def _can_have_prefix(setup: Setup) -> bool:
+    """Return whether a plain all-reduce of the last bucket can sum the loss and the votes: f32 or f64, on the host, all ranks.
 
     On one node a second call costs less than the digits.
     """
     world = setup.mesh.world
     if len(world.layout.nodes) == 1 or world.size > step_sums.MAX_RANKS or not setup.mesh.only_dp:
         return False
-    if options.strategy != "sync" or options.zero or options.compress != "none" or options.robust is not None or options.private:
-        return False
     return bool(setup.buckets) and setup.storage == setup.dtype and namespace(setup.initial) is np
 
 
-def _prefix(options: Options, setup: Setup, buffers: Buffers) -> step_sums.Prefix | None:
+def _prefix(setup: Setup, buffers: Buffers, rides: bool) -> step_sums.Prefix | None:
     """Return the array in which the loss and the votes are summed as digits; None if the gradient has no prefix.
 
+    rides: whether the last bucket carries them.
     With --elastic their sum must follow the gradient's, since it proves that all ranks have that (see elastic/recover.py). With
     --guard it must end alike on all ranks after a damaged bucket. The gradient keeps an empty prefix, so that no bit changes.
     """
     if not setup.prefix:
         return None
-    if options.elastic != "never" or options.guard:
+    if not rides:
         return step_sums.Prefix(np.zeros(setup.prefix, setup.dtype), rides=False)
     assert buffers.prefixed is not None
     return step_sums.Prefix(buffers.prefixed[: setup.prefix], rides=True)
 
 
-def _balance(options: Options, dataset: Dataset, mesh: Mesh, grain: int) -> Balance | None:
-    """Return the Balance that divides a batch by the ranks' speeds, if the options ask for one."""
-    if options.balance == "equal":
-        return None
-    samples, dp = min(options.batch, dataset.train_samples), mesh.dp
+def _balance(batch: int, dataset: Dataset, mesh: Mesh, grain: int) -> Balance:
+    """Return the Balance that divides a batch by the ranks' speeds."""
+    samples = min(batch, dataset.train_samples)
+    dp = mesh.dp
     return Balance(dp.rank, dp.size, -(-samples // grain), samples * dataset.targets_a_sample, mesh.world.size // dp.size)
 
 
-def _buckets_and_units(
-    options: Options, model: Model, dtype: np.dtype, storage: np.dtype, bucket_bytes: int
-) -> tuple[list[slice], list[slice]]:
-    """Return two lists of slices of the flat layout: buckets to reduce gradients, and units in which shards are sent."""
-    buckets = arena.buckets(model.layout, dtype.itemsize, bucket_bytes)
-    if options.zero < 2:
-        return buckets, buckets
-    unit_bytes = options.bucket_bytes or max(SMALLEST_UNIT_BYTES, storage.itemsize * model.layout.size // UNITS)
-    return buckets, zero.units(model, storage.itemsize, unit_bytes)
+def _units(model: Model, storage: np.dtype, given_bytes: int | None) -> list[slice]:
+    """Return the slices of the flat layout in which shards are sent. given_bytes: --bucket-bytes."""
+    unit_bytes = given_bytes or max(SMALLEST_UNIT_BYTES, storage.itemsize * model.layout.size // UNITS)
+    return zero.units(model, storage.itemsize, unit_bytes)
 
 
-def _strategy(options: Options, setup: Setup, whole: Model, parameter: TiedParameter | None) -> Strategy:
-    """Return the strategy that the options ask for. whole: the model of which `setup.model` is this rank's part."""
-    model, mesh = setup.model, setup.mesh
-    strategy = sharded(options.zero, _left_out(model, mesh, parameter))
-    summed = options.strategy == "sync"
-    if summed and (reducers := parts.build_reducers(options, model, setup.buckets, mesh.dp.size, mesh.tp.size > 1)):
+def _strategy(plan: TrainingPlan, setup: Setup, whole: Model, parameter: TiedParameter | None) -> Strategy:
+    """Compose the strategy from its wrappers. whole: the model of which `setup.model` is this rank's part."""
+    model = setup.model
+    mesh = setup.mesh
+    stage = plan.parallelism.zero
+    is_sync = plan.strategy.is_sync
+    strategy = sharded(stage, _left_out(model, mesh, parameter))
+    if is_sync and (reducers := parts.build_reducers(plan.compression, model, setup.buckets, mesh.dp.size, mesh.tp.size > 1)):
         strategy = compressed(strategy, reducers)
-    if options.robust is not None:
-        strategy = robust(strategy, robust_rule(options.robust), options.robust_momentum)
-    if options.optimizer == "muon":
-        strategy = parts.with_muon(options, model, whole, strategy)
-    if not summed:
-        return parts.build_strategy(options, setup, strategy, parameter)
-    if options.compress == "reproducible":
+    if plan.robust is not None:
+        strategy = robust(strategy, robust_rule(plan.robust.rule), plan.robust.momentum)
+    if plan.optimizer.name == "muon":
+        strategy = parts.with_muon(plan.optimizer, model, whole, strategy)
+    if is_sync and plan.compression.codec == "reproducible":
         strategy = reproducible(strategy)
     if setup.storage != setup.dtype:
         strategy = mixed(strategy)
-    if options.redundancy and options.zero and mesh.dp.size > 1:
-        strategy = redundant(strategy, whole=options.zero < 2)
-    return strategy if parameter is None else tied(strategy, parameter, shards=options.zero > 0)
+    if is_sync and plan.failures.mirrors_shards and stage and mesh.dp.size > 1:
+        strategy = redundant(strategy, whole=stage < 2)
+    if parameter is not None:
+        strategy = tied(strategy, parameter, shards=stage > 0)
+    return strategy if is_sync else parts.build_strategy(plan.strategy, plan.compression, plan.failures, setup, strategy)
 
 
 def _left_out(model: Model, mesh: Mesh, parameter: TiedParameter | None) -> list[slice]:

@@ -15,9 +15,9 @@ from hpcai.train.training import RunTrainer, Training, batch_of
 
 def choose(training: Training) -> Callable[[Training], None]:
     """Return the step function of this training."""
-    if training.options.private:
+    if training.privacy is not None:
         return budget.make_step
-    if training.options.guard:
+    if training.guard is not None:
         return guarded_step
     if training.queued is not None:
         return queued_step
@@ -31,9 +31,9 @@ def plain_step(training: Training, decide: Decide | None = None) -> None:
     if replica.strategy.run(replica.state, RunTrainer(training, replica)):
         return
     before = perf_counter()
-    x, target, samples = batch_of(training.placed, training.options, replica, step, training.sample_buffer)
+    x, target, samples = batch_of(training.placed, training.batching, replica, step, training.sample_buffer)
     training.taken_s = perf_counter() - before
-    if training.options.elastic != "never":
+    if training.failures.is_elastic:
         replica.undo.save(step, replica.persistent())
     with training.reporter.waiting.timing_step():
         report = train_step(replica, x, target, samples, step, training.schedule(step), decide)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,8 +27,10 @@ from hpcai.strategies.strategy import Batch, StepReport
 from hpcai.train import step
 from hpcai.train.builders import device
 from hpcai.train.checkpoints.contents import ReplicaState
+from hpcai.train.checkpoints.origins import Origins
+from hpcai.train.groups import Batching, Checkpointing, EarlyStopping, Failures, GuardSettings, ModelSettings, TextSample
 from hpcai.train.history import Evaluation, Progress
-from hpcai.train.options.options import Options
+from hpcai.train.plan import TrainingPlan
 from hpcai.train.prefetch import DeviceBatches
 from hpcai.train.queued import QueuedSteps, can_queue
 from hpcai.train.replica import Replica
@@ -51,7 +53,8 @@ class Training:
     """One rank's training in a run: the state that a step changes, and all that a recovery from failed ranks needs."""
 
     run: Run
-    options: Options
+    plan: TrainingPlan
+    """For the loop, and for rebuilding a replica. Steps read the groups below."""
     dataset: Dataset
     membership: Membership
     replica: Replica
@@ -82,6 +85,15 @@ class Training:
     tokens: Tokens | None = None
     """The tokenizer for --sample-bytes, if it was read before the run moved the files of --weights aside."""
     sample_buffer: Array = field(default_factory=lambda: np.empty(0))
+    origins: Origins = field(init=False)
+    model: ModelSettings = field(init=False)
+    text_sample: TextSample | None = field(init=False)
+    batching: Batching = field(init=False)
+    checkpointing: Checkpointing = field(init=False)
+    early_stopping: EarlyStopping = field(init=False)
+    failures: Failures = field(init=False)
+    guard: GuardSettings | None = field(init=False)
+    privacy: Mapping[str, float] | None = field(init=False)
     placed: Dataset = field(init=False)
     """The data set, on the replica's device if it fits."""
     queued: QueuedSteps | None = field(init=False, default=None)
@@ -90,15 +102,24 @@ class Training:
     """The batches of the queued steps."""
 
     def __post_init__(self) -> None:
+        plan = self.plan
+        self.origins = plan.origins
+        self.model = plan.model
+        self.text_sample = plan.text_sample
+        self.batching = plan.batching
+        self.checkpointing = plan.checkpointing
+        self.early_stopping = plan.early_stopping
+        self.failures = plan.failures
+        self.guard = plan.guard
+        self.privacy = plan.privacy
         self._give_state_to_run()
         xp = namespace(self.replica.params)
-        self.placed = self.dataset if self.options.augment else device.to_device(self.dataset, xp)  # the host augments
+        self.placed = self.dataset if plan.batching.augmentations else device.to_device(self.dataset, xp)  # the host augments
         self.resized()
-        if can_queue(self.options, self.replica):
-            self.queued = QueuedSteps(self.options, self.replica, self.progress, self.reporter)
-            self.batches = DeviceBatches(
-                xp, partial(take_batch, self.placed, self.options, self.replica), self.sample_buffer, self.placed.is_packed
-            )
+        self.queued = queued_steps(plan, self.replica, self.progress, self.reporter)
+        if self.queued is not None:
+            read = partial(take_batch, self.placed, plan.batching, self.replica)
+            self.batches = DeviceBatches(xp, read, self.sample_buffer, self.placed.is_packed)
 
     @property
     def comm(self) -> Communicator:
@@ -114,12 +135,12 @@ class Training:
     @property
     def folder(self) -> Path:
         """The folder that the run writes into."""
-        return Path(self.options.run_dir or "runs")
+        return self.plan.outputs.folder
 
     @property
     def per_epoch(self) -> int:
         """Steps in an epoch."""
-        return sharding.steps_per_epoch(self.dataset.train_samples, self.options.batch)
+        return sharding.steps_per_epoch(self.dataset.train_samples, self.batching.size)
 
     @property
     def has_begun(self) -> bool:
@@ -128,21 +149,21 @@ class Training:
 
     def is_due(self, step: int) -> bool:
         """Return whether work for all ranks is due after this step: an evaluation, a checkpoint or the end."""
-        every = self.options.checkpoint_steps
+        every = self.checkpointing.every_steps
         return step % self.per_epoch == 0 or step == self.total or (every > 0 and step % every == 0)
 
     def checkpoints_to_fit(self) -> int:
         """Return for how many more checkpoints the store must have room; 0 if their size is unknown. Collective."""
-        if self.options.prune:  # it shrinks checkpoints by an unknown amount
+        if self.plan.pruning is not None:  # it shrinks checkpoints by an unknown amount
             return 0
         # An old checkpoint goes when the new one is complete.
-        at_once = self.options.keep_checkpoints + 1 + (self.options.keep_best is not None)
+        at_once = self.checkpointing.keep + 1 + (self.early_stopping.keep_best is not None)
         missing = at_once - self.comm.on_root(lambda: len(self.saver.store.names()))
         return min(self._checkpoints_left(), max(1, missing))
 
     def _checkpoints_left(self) -> int:
         """Return how many checkpoints the run writes at least, unless it ends early."""
-        every = self.options.checkpoint_steps
+        every = self.checkpointing.every_steps
         if not every:
             return 1
         interval = min(every, self.per_epoch)
@@ -158,7 +179,7 @@ class Training:
 
     def _give_state_to_run(self) -> None:
         self.replica.votes = self.run.votes
-        self.run.state = ReplicaState(self.options, self.replica, self.progress)
+        self.run.state = ReplicaState(self.plan.record, self.replica, self.progress)
 
     def resized(self) -> None:
         """Drop the last evaluation, and allocate the buffer for this rank's samples, after the ranks have changed."""
@@ -167,7 +188,7 @@ class Training:
 
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples of a batch."""
-        batch, grain, shares = min(self.options.batch, self.dataset.train_samples), self.replica.grain or 1, self.replica.shares
+        batch, grain, shares = min(self.batching.size, self.dataset.train_samples), self.replica.grain or 1, self.replica.shares
         grains, (rank, parts) = -(-batch // grain), self.replica.role.portion
         most = -(-grains * shares[rank] // sum(shares)) if shares else -(-grains // parts)
         self.sample_buffer = sample_buffer(self.placed, min(batch, most * grain), self.replica)
@@ -186,6 +207,14 @@ class Training:
         self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), report)
 
 
+def queued_steps(plan: TrainingPlan, replica: Replica, progress: Progress, reporter: Reporter | None) -> QueuedSteps | None:
+    """Return the maker of steps on a GPU; None on a CPU, or if the host needs each step's result at once."""
+    if plan.privacy is not None or not can_queue(replica, plan.strategy, plan.optimizer, plan.failures):
+        return None
+    prunes = plan.pruning is not None
+    return QueuedSteps(replica, progress, reporter, own_model=plan.model.is_own, zero=plan.parallelism.zero, prunes=prunes)
+
+
 class RunTrainer:
     """The Trainer of strategies/strategy.py, for a run at its current step.
 
@@ -195,7 +224,8 @@ class RunTrainer:
     def __init__(self, training: Training, replica: Replica):
         self._training, self._replica = training, replica
         self.mesh, self.votes, self.dataset = replica.mesh, replica.votes, training.placed
-        self.batch_size, self.seed = training.options.batch, training.options.seed
+        self.batch_size = training.batching.size
+        self.seed = training.batching.seed
         self.step, self.total_steps = training.progress.step, training.total
 
     def next_steps(self) -> range:
@@ -205,7 +235,7 @@ class RunTrainer:
 
     def batch(self, step: int) -> Batch:
         """Return this rank's part of a step's global batch."""
-        return Batch(step, *batch_of(self.dataset, self._training.options, self._replica, step, self._training.sample_buffer))
+        return Batch(step, *batch_of(self.dataset, self._training.batching, self._replica, step, self._training.sample_buffer))
 
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples again."""
@@ -236,38 +266,38 @@ class RunTrainer:
 
 
 def batch_of(
-    dataset: Dataset, options: Options, replica: Replica, step: int, rows: Array, part: int | None = None
+    dataset: Dataset, batching: Batching, replica: Replica, step: int, rows: Array, part: int | None = None
 ) -> tuple[Array, Array, int]:
     """Return this rank's samples and targets of a step, on the replica's device, and the number of samples in the
     global batch. rows: see `sample_buffer`. part: the data-parallel rank whose samples of arrays to return instead.
     """
     xp = namespace(replica.params)
-    x, target, total = take_batch(dataset, options, replica, step, rows, part)
+    x, target, total = take_batch(dataset, batching, replica, step, rows, part)
     return to_library(x, xp), to_library(target, xp), total
 
 
 def take_batch(
-    dataset: Dataset, options: Options, replica: Replica, step: int, rows: Array, part: int | None = None
+    dataset: Dataset, batching: Batching, replica: Replica, step: int, rows: Array, part: int | None = None
 ) -> tuple[Array, Array, int]:
     """Return what `batch_of` does, but in the library of the data."""
     (rank, parts), grain, shares = replica.role.portion, replica.grain or 1, tuple(replica.shares)
     rank = rank if part is None else part
-    epoch = step // sharding.steps_per_epoch(dataset.train_samples, options.batch)
+    epoch = step // sharding.steps_per_epoch(dataset.train_samples, batching.size)
     if dataset.samples is not None and isinstance(ordered := dataset.samples[0], OrderedSamples):
 
         def cut(n: int) -> tuple[int, int]:
             start, stop = (min(n, sharding.shard_start(n, end, parts, grain, shares)) for end in (rank, rank + 1))
             return start, stop
 
-        x, target, index, total = ordered.share(step, options.batch, options.seed, cut, (parts, grain, shares))
+        x, target, index, total = ordered.share(step, batching.size, batching.seed, cut, (parts, grain, shares))
         x = x.astype(rows.dtype, copy=False) if x.dtype.kind == "f" else x
     else:
-        batch = sharding.global_batch(dataset.train_samples, options.batch, options.seed, step, namespace(dataset.x_train))
+        batch = sharding.global_batch(dataset.train_samples, batching.size, batching.seed, step, namespace(dataset.x_train))
         index, total = sharding.shard(batch, rank, parts, grain, shares), len(batch)
-        x, target = take(dataset, index, rows, phase=sharding.phase(dataset.context, options.seed, epoch))
-    if options.augment:
-        seeds = transforms.sample_seeds(options.seed, epoch, to_host(index))
-        x = augment.augmented(options.augment, x, seeds, dataset.shift, options.image_channels == "first")
+        x, target = take(dataset, index, rows, phase=sharding.phase(dataset.context, batching.seed, epoch))
+    if batching.augmentations:
+        seeds = transforms.sample_seeds(batching.seed, epoch, to_host(index))
+        x = augment.augmented(batching.augmentations, x, seeds, dataset.shift, batching.channels_first)
     if dataset.sample_weights is not None:
         target = beside_weights(target, dataset.sample_weights[index])
     return x, target, total

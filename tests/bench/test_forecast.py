@@ -21,10 +21,11 @@ from hpcai.data import sources
 from hpcai.ops import blas
 from hpcai.train.buckets import HANDOVER_S
 from hpcai.train.options.parser import parse
-from hpcai.train.replica import new_replica
+from hpcai.train.planning import from_options
 from hpcai.train.step import train_step
 from hpcai.train.training import batch_of, sample_buffer
 from tests import command
+from tests.train.planned import new_replica
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "alltoall", "broadcast")
 
@@ -78,7 +79,9 @@ def real_step(options, shape, monkeypatch):
     def program(comm):
         replica = new_replica(options, dataset, comm)
         for step in range(2):
-            x, target, samples = batch_of(dataset, options, replica, step, sample_buffer(dataset, options.batch, replica))
+            x, target, samples = batch_of(
+                dataset, from_options.batching(options), replica, step, sample_buffer(dataset, options.batch, replica)
+            )
             train_step(replica, x, target, samples, step, 1e-3)
             watched.add(comm.rank)
         return isinstance(replica.carrier, Background)

@@ -21,12 +21,12 @@ from hpcai.errors import CheckpointError
 from hpcai.run import saving
 from hpcai.run.folder import RunFolder
 from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
+from hpcai.train.planning import from_options
 from hpcai.train.state import arrays
 from tests import owned
+from tests.train import planned
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 from tests.train.test_mesh import text  # noqa: F401
 
@@ -48,8 +48,13 @@ def started(ranks, chosen, folder):
     """Where a run would begin."""
 
     def program(comm):
-        mine = new_replica(chosen, load(chosen, comm), comm, resume.cut(chosen, comm))
-        return (resume.restored(chosen, mine) or Progress()).step
+        mine = new_replica(
+            chosen,
+            load(chosen, comm),
+            comm,
+            resume.cut(from_options.origins(chosen), from_options.parallelism(chosen, comm.size), comm),
+        )
+        return (planned.restored(chosen, mine) or Progress()).step
 
     return threads.run(ranks, program)
 
@@ -245,9 +250,9 @@ def test_residuals_are_restored_on_another_mesh(tmp_path, text):  # noqa: F811
 
         def program(comm, chosen=chosen):
             mine = new_replica(chosen, load(chosen, comm), comm)
-            progress = resume.restored(chosen, mine)
+            progress = planned.restored(chosen, mine)
             again = saving.Saver(comm, storage.open_store(tmp_path / "again"), 1, mine.votes)
-            again.save(ReplicaState(chosen, mine, progress), progress.step)
+            again.save(planned.replica_state(chosen, mine, progress), progress.step)
             again.close()
 
         threads.run(ranks, program)
@@ -342,7 +347,7 @@ def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeyp
             comm.barrier()
             if step:
                 threading.Timer(0.1, Slow.go.set).start()
-            saver.save(ReplicaState(chosen, mine, Progress(step)), step)
+            saver.save(planned.replica_state(chosen, mine, Progress(step)), step)
             mine.params[:] = 7
             assert saver.under_way
             assert Slow.go.is_set() == bool(step)  # the second save waited for the first

@@ -26,7 +26,7 @@ from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.export import peft
 from hpcai.inference.engine import Engine
 from hpcai.inference.model import restore
-from hpcai.train.options import parser
+from hpcai.train.planning.files import read_options
 
 SIZES = {"vocab_size": 256, "hidden_size": 16, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 4}
 CONFIG = SIZES | {"model_type": "llama", "num_key_value_heads": 2, "max_position_embeddings": 4096, "eos_token_id": [2, 5]}
@@ -146,19 +146,19 @@ def test_only_its_own_folder_has_the_files_of_a_pretrained_model(tmp_path):
 
 def test_weights_give_a_run_its_shape(tmp_path):
     arguments = ["--data", "text:book.txt", "--weights", folder_of(tmp_path)]
-    options = parser.parse(arguments)
+    options = read_options(arguments)
     assert (options.model, options.layers, options.width, options.kv_heads, options.hidden_width) == ("llama", 1, 16, 2, 8)
-    assert parser.parse([*arguments, "--context", "32", "--width", "16"]).context == 32
+    assert read_options([*arguments, "--context", "32", "--width", "16"]).context == 32
     for more, words in (("--width=32", "has --width 16, got 32"), ("--context=5000", "at most 4096"), ("--model=gpt", "llama")):
         with pytest.raises(UsageError, match=words):
-            parser.parse([*arguments, more])
+            read_options([*arguments, more])
 
 
 def test_an_architecture_changes_only_the_settings_that_it_names(tmp_path):
     arguments = ["--data", "text:book.txt", "--weights", folder_of(tmp_path, rope_theta=50.0, rms_norm_eps=0.1)]
-    stored = json.loads(parser.parse(arguments).architecture)
+    stored = json.loads(read_options(arguments).architecture)
     assert (stored["rope"]["rope_theta"], stored["epsilon"]) == (50, 0.1)
-    assert json.loads(parser.parse([*arguments, "--architecture", '{"window": 9}']).architecture) == stored | {"window": 9}
+    assert json.loads(read_options([*arguments, "--architecture", '{"window": 9}']).architecture) == stored | {"window": 9}
 
 
 def test_too_little_memory_is_said_before_loading_with_what_would_fit(tmp_path, monkeypatch):
@@ -333,7 +333,7 @@ def test_a_download_that_breaks_off_before_any_weights_is_refused(tmp_path, monk
     with pytest.raises(CheckpointError, match="the hub is out of reach"):
         finding.newest("owner/broken-off")
     with pytest.raises(CheckpointError, match="the hub is out of reach"):
-        parser.parse(["--data", "text:book.txt", "--weights", "owner/broken-off"])
+        read_options(["--data", "text:book.txt", "--weights", "owner/broken-off"])
 
 
 def test_the_stored_bytes_of_adapters_are_those_of_their_base_model(tmp_path, clean_environment):

@@ -15,10 +15,10 @@ from hpcai.run.run import Run
 from hpcai.strategies.strategy import StepReport
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
-from hpcai.train.replica import new_replica
 from hpcai.train.reporting.reporter import Reporter
-from hpcai.train.setup.data import load
 from tests import owned
+from tests.train import planned
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -118,7 +118,8 @@ def reporter(tmp_path, comm, chosen, step):
     progress = Progress(step, [{"step": step, "loss": 1.0, "test_loss": 1.0, "test_accuracy": 0.5}])
     run = Run(tmp_path / "run", comm)
     run.step = step
-    return Reporter(run, chosen, data, new_replica(chosen, data, comm), progress, step, 23)
+    plan = planned.plan_of(chosen, data, comm.size)
+    return Reporter(run, plan.reports, plan.outputs, plan.record, data, new_replica(chosen, data, comm), progress, step, 23)
 
 
 def test_a_rank_that_became_the_first_after_the_last_step_writes_a_summary_of_its_own(tmp_path, capsys):

@@ -13,8 +13,8 @@ from hpcai.inference.model import restore
 from hpcai.nn import models
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import stages
-from hpcai.train.builders.parts import build_model
 from tests.serve.trained import trained
+from tests.train.planned import build_model
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

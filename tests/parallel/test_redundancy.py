@@ -6,10 +6,9 @@ from hpcai.comm import threads
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.redundant import Redundant
 from hpcai.train.builders import class_weights
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from hpcai.train.step import train_step
 from tests.train.elastic.runs import FLAGS
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import options
 
 
@@ -19,7 +18,7 @@ def test_a_backup_has_the_bits_of_the_shard(tmp_path, optimizer, more):
     chosen = options(tmp_path, *FLAGS, "--zero", "1", "--redundancy", "1", "--optimizer", optimizer, "--clip-norm", "0.5", *more)
 
     def program(comm):
-        dataset = class_weights.resolve(chosen, load(chosen, comm), comm)
+        dataset = class_weights.resolve(chosen.class_weights, load(chosen, comm), comm)
         replica = new_replica(chosen, dataset, comm)
         for at in range(5):
             share = slice(10 * comm.rank, 10 * comm.rank + 10)

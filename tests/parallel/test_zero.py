@@ -1,8 +1,7 @@
 """Parameters of which every rank keeps a share, as layers see them."""
 
 from hpcai.comm import threads
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import options
 
 

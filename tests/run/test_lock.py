@@ -15,9 +15,9 @@ from hpcai.errors import FolderTaken, UsageError
 from hpcai.run import lock
 from hpcai.run.lock import Locks
 from hpcai.run.saving import Saver
-from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
+from hpcai.train.planning import from_options
 from tests.command import children, end, start, trains, wait_for
 from tests.train.elastic.runs import ulfm
 from tests.train.pairs import attempt_pairs
@@ -347,8 +347,13 @@ def test_when_rank_0_dies_the_next_one_takes_the_lock(tmp_path):
 
 def test_a_folder_of_checkpoints_is_locked_whatever_its_spelling(tmp_path):
     for spelt in (f"{tmp_path}/kept", f"file://{tmp_path}/kept"):
-        assert resume.folders(parser.parse(["--run-dir", str(tmp_path), "--checkpoint-dir", spelt]))[1] == tmp_path / "kept"
-    assert resume.folders(parser.parse(["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/kept"])) == [tmp_path]
+        assert (
+            from_options.origins(parser.parse(["--run-dir", str(tmp_path), "--checkpoint-dir", spelt])).folder.local_folders()[1]
+            == tmp_path / "kept"
+        )
+    assert from_options.origins(
+        parser.parse(["--run-dir", str(tmp_path), "--checkpoint-dir", "s3://bucket/kept"])
+    ).folder.local_folders() == [tmp_path]
 
 
 def test_a_waiting_run_prints_one_notice_after_a_delay(tmp_path, monkeypatch, capsys):

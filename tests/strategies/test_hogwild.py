@@ -12,10 +12,9 @@ from hpcai.data import sharding
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.ops.reference import sparse
 from hpcai.strategies import hogwild
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from hpcai.train.state import arrays
 from tests.strategies.decentralised.test_replicas import assert_refused
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

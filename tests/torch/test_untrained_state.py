@@ -8,6 +8,9 @@ import random
 import numpy as np
 import pytest
 
+from hpcai.train.planning import resolve
+from tests.train import planned
+
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.mpi
 
@@ -17,9 +20,7 @@ from hpcai.errors import SilentCorruption, UsageError  # noqa: E402
 from hpcai.export import __main__ as export  # noqa: E402
 from hpcai.train import guard, loop, step, step_functions  # noqa: E402
 from hpcai.train.options import own_name, parser  # noqa: E402
-from hpcai.train.replica import new_replica  # noqa: E402
-from hpcai.train.setup import data  # noqa: E402
-from hpcai.train.state import transfer  # noqa: E402
+from tests.train.planned import new_replica  # noqa: E402
 
 X = np.random.default_rng(1).normal(size=(96, 4)).astype(np.float32)
 DATA = X, X[:, :3].argmax(1), X, X[:, :3].argmax(1)
@@ -227,7 +228,8 @@ def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
         return built[-1]
 
     values = {"model": own_name.as_option(build, "model"), "data": own_name.as_option(DATA, "data"), "batch": 24}
-    options, dataset = data.load_checked(dataclasses.replace(parser.from_values(values), **values), comm, comm.size)
+    plan, dataset = resolve.draft(dataclasses.replace(parser.from_values(values), **values), comm, comm.size)
+    options = plan.record.options
     old = new_replica(options, dataset, comm)
     net, x, target = built[-1], X[comm.rank :: comm.size], DATA[1][comm.rank :: comm.size]
     step.train_step(old, x, target, len(X), 0, 0.1)
@@ -236,7 +238,7 @@ def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
     step.decide_step(old, x, target, len(X), 1)
     old.undo.restore(1, old.persistent())
     joins = comm.rank == comm.size - 1 > 0
-    transfer.rebuild_replica(options, dataset, comm, None if joins else old, set(range(comm.size)), old.decided, joined=True)
+    planned.rebuild_replica(options, dataset, comm, None if joins else old, set(range(comm.size)), old.decided, joined=True)
     assert built[-1] is not net
     assert state_of(built[-1]) == expected
 

@@ -21,7 +21,7 @@ from hpcai.strategies.decentralised import local_sgd
 from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.worker import ParameterWorker
-from hpcai.train import epoch, loop, run, step, step_functions
+from hpcai.train import epoch, loop, step, step_functions, training
 from hpcai.train.__main__ import main
 from hpcai.train.elastic import newcomers
 from hpcai.train.state import transfer
@@ -90,7 +90,7 @@ AFTERWARDS = ("shrunk", "welcomed")
 if __name__ == "__main__":
     cut = sys.argv.index("--")
     strikes = sys.argv[1:cut]
-    batch_of = run.batch_of
+    batch_of = training.batch_of
 
     def note(data, options, replica, at, rows):
         begun["at"] = at
@@ -105,7 +105,7 @@ if __name__ == "__main__":
 
         return noted
 
-    step_functions.batch_of = run.batch_of = note
+    step_functions.batch_of = training.batch_of = note
     Server.take, ServerMirror._follow = note_word(take), note_word(follow)
     if "--strategy" in sys.argv and any(name in sys.argv for name in ("ps:async", "ps:ssp:2")):
         marks.leave(Path(os.environ["STRIKES"]).parent / "marks")

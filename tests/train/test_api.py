@@ -290,7 +290,7 @@ def test_ranks_that_give_other_kinds_of_things_are_refused(tmp_path):
     def program(comm):
         return hpcai.fit(mine.Program() if comm.rank else "softmax", mine.points, comm, steps=3, run_dir=tmp_path / "run")
 
-    with pytest.raises(UsageError, match="not given in the same way on rank 1 as on rank 0"):
+    with pytest.raises(UsageError, match="on rank 1; give model, data and optimizer in the same way"):
         threads.run(2, program)
 
 

@@ -9,11 +9,10 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import UsageError
 from hpcai.train.balance import EVERY, Balance, optimal_shares, proportional_shares, step_s
-from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility, parser
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from hpcai.train.state import transfer
+from tests.train import planned
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -128,7 +127,7 @@ def test_shares_resume_on_as_many_ranks_and_start_equal_on_others(tmp_path, monk
     def resumed(comm):
         chosen = options(tmp_path, *flags, "--resume", "auto")
         replica = new_replica(chosen, load(chosen, comm), comm)
-        assert resume.restored(chosen, replica).step == 3
+        assert planned.restored(chosen, replica).step == 3
         return replica.shares
 
     assert threads.run(2, resumed) == [(40, 24)] * 2

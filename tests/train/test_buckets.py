@@ -13,9 +13,9 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.data import sources
 from hpcai.train import buckets
 from hpcai.train.checkpoints import contents, resume
-from hpcai.train.replica import new_replica
-from hpcai.train.state import transfer
 from hpcai.train.step import train_step
+from tests.train import planned
+from tests.train.planned import new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -163,6 +163,6 @@ def test_a_recovery_keeps_the_size_also_on_ranks_that_join(tmp_path, tune):
     def program(comm):
         before = comm.split(0 if comm.rank < 2 else None)
         old = None if before is None else new_replica(chosen, dataset, before, bucket_bytes=1000)
-        return transfer.rebuild_replica(chosen, dataset, comm, old, {0, 1}, None, joined=True).bucket_bytes
+        return planned.rebuild_replica(chosen, dataset, comm, old, {0, 1}, None, joined=True).bucket_bytes
 
     assert threads.run(3, program) == [1000] * 3

@@ -13,8 +13,8 @@ from hpcai.inference import predictor
 from hpcai.nn import memory
 from hpcai.predict import work
 from hpcai.train import epoch
-from hpcai.train.replica import new_replica
-from hpcai.train.setup import data
+from tests.train import planned
+from tests.train.planned import new_replica
 from tests.train.test_loop import options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -44,7 +44,7 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     x = np.arange(12 * CLASSES, dtype=np.float32).reshape(-1, 1)
     np.savez(tmp_path / "many.npz", x=x, y=np.arange(len(x)) % CLASSES)
     chosen = options(tmp_path, "--data", f"npz:{tmp_path / 'many.npz'}", "--model", "softmax", "--task", "classification")
-    dataset, comm = data.load_local(chosen), threads.alone()
+    dataset, comm = planned.load_local(chosen), threads.alone()
     replica = new_replica(chosen, dataset, comm)
     epoch.evaluate(replica, dataset)
     assert dataset.test_samples == 24 * BATCH

@@ -16,7 +16,7 @@ from hpcai.inference import rows
 from hpcai.inference.model import restore
 from hpcai.parallel import mesh as meshes
 from hpcai.registry import copying
-from hpcai.train.options import parser
+from hpcai.train.planning.files import read_options
 from tests.serve.trained import TEMPLATE
 
 pytest.importorskip("jinja2")
@@ -175,7 +175,7 @@ def test_a_rising_loss_gets_one_warning(tmp_path, base, capsys, steps, words):
 )
 def test_what_does_not_work_with_lora_is_refused_by_name(flags):
     with pytest.raises(UsageError, match=f"(?=.*--lora-rank 4).*{flags.split()[0]}"):
-        parser.parse(["--data", "digits", "--weights", "w", "--lora-rank", "4", *flags.split()])
+        read_options(["--data", "digits", "--weights", "w", "--lora-rank", "4", *flags.split()])
 
 
 @pytest.mark.parametrize(
@@ -265,6 +265,6 @@ def test_a_resumed_run_whose_weights_are_gone_takes_its_shape_from_its_checkpoin
     hpcai.fit(data=f"text:{text}", weights=tmp_path / "base", steps=1, batch=4, run_dir=tmp_path / "run")
     shutil.rmtree(tmp_path / "base")
     flags = f"--data text:{text} --weights {tmp_path / 'base'} --run-dir {tmp_path / 'run'} --resume auto"
-    chosen = parser.parse([*flags.split(), "--epochs", "3"])
+    chosen = read_options([*flags.split(), "--epochs", "3"])
     assert {name: getattr(chosen, name) for name in shape} == shape
     assert (chosen.weights, chosen.epochs) == (None, 3)

@@ -165,8 +165,8 @@ def test_lora_resumes_between_cpu_and_gpu_and_exports_its_adapters(tmp_path):
 def test_each_gpu_needs_memory_for_the_whole_base_model(tmp_path, monkeypatch):
     needs, predict = {}, memory_check.predict
 
-    def recorded(options, *more):
-        needs[options.device] = need = predict(options, *more)
+    def recorded(plan, *more):
+        needs[plan.compute.device] = need = predict(plan, *more)
         return need
 
     monkeypatch.setattr(memory_check, "predict", recorded)

@@ -19,13 +19,14 @@ from hpcai.run import signals
 from hpcai.run.saving import Saver
 from hpcai.train.builders.parts import overlaps
 from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.replica import new_replica
+from hpcai.train.planning import from_options
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
+from tests.train import planned
+from tests.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -80,7 +81,9 @@ def test_overlap_changes_no_bit(tmp_path, model, monkeypatch):
 def test_overlap_is_chosen_where_ranks_span_nodes_and_threads_are_served(tmp_path, monkeypatch):
     def chosen(overlap, size=4):
         chosen = options(tmp_path, "--overlap", overlap)
-        return threads.run(size, lambda comm: overlaps(chosen, mesh(comm, Sizes(size))))[0]
+        return threads.run(
+            size, lambda comm: overlaps(chosen.overlap, from_options.strategy(chosen), chosen.zero, mesh(comm, Sizes(size)))
+        )[0]
 
     assert (chosen("auto"), chosen("always"), chosen("always", 1)) == (False, True, False)
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
@@ -167,9 +170,9 @@ def test_another_number_of_ranks_keeps_the_mean_of_residuals(tmp_path, ranks_bef
     def resumed(comm):
         chosen = options(tmp_path, *flags, "--steps", "12", "--resume", "auto")
         replica = new_replica(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
-        resume.restored(chosen, replica)
+        planned.restored(chosen, replica)
         again = Saver(comm, storage.open_store(tmp_path / f"again{comm.size}"), 1, replica.votes)
-        again.save(ReplicaState(chosen, replica, Progress(12)), 12)
+        again.save(planned.replica_state(chosen, replica, Progress(12)), 12)
         again.close()
         return format.read(tmp_path / f"again{comm.size}" / naming.name_of(12))[1].arrays
 

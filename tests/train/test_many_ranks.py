@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.data import sources
 from hpcai.monitor.energy import Reading
 from hpcai.parallel.schedules import Action, TimedAction
 from hpcai.reduce import verify
@@ -17,6 +18,7 @@ from hpcai.train.options import parser
 from hpcai.train.reporting import rank_stats, summary, trace
 from hpcai.train.setup import memory_check
 from hpcai.train.setup.memory_check import MemoryNeed, MemoryPool
+from tests.train import planned
 
 
 @pytest.mark.parametrize(
@@ -84,13 +86,13 @@ def test_memory_is_counted_by_pool_and_by_the_least_that_a_rank_saw_free(rank_by
     free_gb = [20, 10, 20, 9, 11]
     own = threading.local()
     monkeypatch.setattr(memory_check, "pools", lambda: own.pools)
-    options = parser.from_values({"data": "mnist", "model": "mlp"})
+    plan = planned.plan_of(parser.from_values({"model": "mlp"}), sources.digits(), 5)
 
     def problem(comm):
         node = "ababb"[comm.rank]
         process = MemoryPool(f"process {comm.rank}", str(comm.rank), 4 * 10**9 if comm.rank == 2 else 10**12, is_shared=False)
         own.pools = [MemoryPool(f"node {node}", node, free_gb[comm.rank] * 10**9), process]
-        return memory_check.shortage(options, MemoryNeed(1, 0, {"parameters": rank_bytes}), comm)
+        return memory_check.shortage(plan, MemoryNeed(1, 0, {"parameters": rank_bytes}), comm)
 
     (message,) = set(threads.run(5, problem))
     assert named in message
@@ -102,8 +104,8 @@ def test_the_plot_of_a_trace_has_a_bounded_height(monkeypatch, tmp_path):
     monkeypatch.setattr(trace, "plot", lambda path, timelines, title: plotted.append((len(timelines), title)))
     mesh = SimpleNamespace(dp=SimpleNamespace(size=2000), tp=SimpleNamespace(size=1))
     timelines = {rank: [TimedAction(Action("F", 0), 0.0, 1.0)] for rank in range(2000)}
-    replica = SimpleNamespace(mesh=mesh, model=SimpleNamespace(name="mlp"))
-    trace.write_outputs(tmp_path / "trace.json", timelines, replica, SimpleNamespace(plot=True, pipeline_schedule="1f1b"))
+    replica = SimpleNamespace(mesh=mesh, model=SimpleNamespace(name="mlp"), pipeline_schedule="1f1b")
+    trace.write_outputs(tmp_path / "trace.json", timelines, replica, plots=True)
     assert plotted == [(64, "mlp, 1f1b, one step, the first 64 of 2,000 ranks")]
     assert (tmp_path / "trace.json").read_text().count('"ph"') == 2000
 

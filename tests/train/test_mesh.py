@@ -18,9 +18,8 @@ from hpcai.strategies.wrappers import mixed
 from hpcai.strategies.wrappers.mixed import Mixed
 from hpcai.strategies.wrappers.tied import Tied
 from hpcai.train.checkpoints import resume
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from hpcai.train.step import train_step
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

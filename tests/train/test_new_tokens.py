@@ -19,6 +19,7 @@ from hpcai.inference.model import restore
 from hpcai.parallel import mesh as meshes
 from hpcai.train.builders import base_model, new_tokens
 from hpcai.train.options import parser
+from hpcai.train.planning import from_options
 
 pytest.importorskip("jinja2")
 tokenizers = pytest.importorskip("tokenizers")
@@ -191,7 +192,9 @@ def test_a_base_model_with_one_other_element_is_refused(tmp_path):
     arguments = parser.parse(["--data", options["data"], "--weights", options["weights"], "--lora-rank", "2"])
     running = finding.newest(run.checkpoint).meta["identity"]
     with pytest.raises(CheckpointError, match="has changed during the run"):
-        base_model._identity(arguments, None, finding.newest(options["weights"]), running)
+        base_model._identity(
+            from_options.lora(arguments), from_options.origins(arguments), None, finding.newest(options["weights"]), running
+        )
 
 
 def test_a_pretrained_teacher_with_one_other_element_is_refused(tmp_path, monkeypatch):

@@ -9,9 +9,9 @@ from hpcai.data.dataset import take
 from hpcai.nn import models
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.mixed import Mixed
-from hpcai.train.replica import new_replica
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import cut_micro_batches, train_step
+from tests.train.planned import new_replica
 from tests.train.test_loop import options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

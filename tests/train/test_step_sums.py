@@ -11,8 +11,8 @@ from hpcai.data import sources
 from hpcai.errors import NonFiniteError
 from hpcai.run import signals
 from hpcai.train import step_sums
-from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
+from tests.train.planned import new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

@@ -14,6 +14,7 @@ from hpcai.inference import columns, scores
 from hpcai.inference.model import restore
 from hpcai.predict.predictions import predictions
 from hpcai.train import early_stopping
+from hpcai.train.groups import EarlyStopping
 from hpcai.train.options import parser
 from tests.train.test_loop import train
 
@@ -313,7 +314,7 @@ def test_a_small_table_gets_other_defaults_and_resumes_with_them(homes, capsys):
 
 
 def test_a_run_says_when_an_earlier_epoch_was_better():
-    options, history = parser.parse([]), [{"test_loss": loss} for loss in (0.5, 0.4, 0.41, 0.6)]
+    options, history = EarlyStopping(), [{"test_loss": loss} for loss in (0.5, 0.4, 0.41, 0.6)]
     assert early_stopping.better_epoch(history, options).startswith(
         "epoch 2 was better: test loss 0.4000, now 0.6000; --validation"
     )

@@ -18,12 +18,12 @@ from hpcai.checkpoint import format, naming, storage
 from hpcai.comm import threads
 from hpcai.data.dataset import Dataset
 from hpcai.run.saving import Saver
-from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.options import parser
-from hpcai.train.replica import new_replica
 from hpcai.train.state import arrays
 from tests.command import end_with_this_process
+from tests.train import planned
+from tests.train.planned import new_replica
 
 LONGEST_S = 0.15
 SPLITS = (["--zero", "0"], ["--zero", "2"], ["--compress", "int4"])
@@ -65,7 +65,7 @@ def child(folder, options, seed, pipe):
             for entry in replica.persistent():
                 if entry.placement in ("replicated", "shard"):
                     entry.array[...] = value(step, entry.name)
-            saver.save(ReplicaState(options, replica, Progress(step)), step)
+            saver.save(planned.replica_state(options, replica, Progress(step)), step)
             if step % 2:  # as steps do; else as at the end
                 while saver._writing is not None:
                     counted = replica.votes.copy()

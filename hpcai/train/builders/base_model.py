@@ -28,8 +28,9 @@ from hpcai.nn.models import Model
 from hpcai.nn.split import Split
 from hpcai.parallel.mesh import Mesh
 from hpcai.train.builders import new_tokens
-from hpcai.train.checkpoints import places, source_model
-from hpcai.train.options.options import Options
+from hpcai.train.checkpoints import source_model
+from hpcai.train.checkpoints.origins import Origins
+from hpcai.train.groups import LoraSettings
 
 
 class BaseModel(NamedTuple):
@@ -45,35 +46,22 @@ class BaseModel(NamedTuple):
     elements: int
 
 
-def adapters_of(options: Options) -> Adapters | None:
-    """Return the adapters that the options ask for; None without LoRA."""
-    if options.lora_rank is None:
-        return None
-    return Adapters(options.lora_rank, options.lora_alpha or 2.0 * options.lora_rank, options.lora_targets)
-
-
-def require(options: Options, whole: Model) -> None:
+def require(settings: LoraSettings, origins: Origins, whole: Model) -> None:
     """Raise UsageError or CheckpointError if the adapters or the base model do not fit. Reads no parameters."""
-    assert options.weights is not None
-    settings = adapters_of(options)
-    assert settings is not None
-    lora.check(whole, settings)
-    path = source_model.open_for(options.weights, whole, fetch=False).path
-    for folder in filter(None, (options.run_dir, options.checkpoint_dir)):
+    assert origins.weights is not None
+    lora.check(whole, settings.adapters)
+    path = source_model.open_for(origins.weights, whole, fetch=False).path
+    for folder in filter(None, (origins.folder.run_dir, origins.folder.checkpoint_dir)):
         if "://" not in path and Path(path).resolve().is_relative_to(Path(folder).resolve() / "checkpoints"):
             raise UsageError(
-                f"--weights {options.weights} lies in the run's own folder, where a new run moves it aside, but the adapters "
+                f"--weights {origins.weights} lies in the run's own folder, where a new run moves it aside, but the adapters "
                 "will need it; give another --run-dir"
             )
 
 
-def is_shared(options: Options) -> bool:
-    """Return whether the data-parallel ranks of a node read the frozen parameters once, into one copy on the host."""
-    return options.elastic == "never"
-
-
 def load(
-    options: Options,
+    settings: LoraSettings,
+    origins: Origins,
     dataset: Dataset,
     model: Model,
     whole: Model,
@@ -88,16 +76,16 @@ def load(
     xp: the library of the result. Each GPU gets a copy of its own, and the host's is freed.
     Raises: CheckpointError, on all ranks.
     """
-    path = options.weights
+    path = origins.weights
     assert path is not None
     if votes.all_true(mesh.world, earlier is not None):
         assert earlier is not None
         return earlier
     place, running = mesh.world.broadcast_object(earlier and (earlier.places[0], earlier.identity)) or (path, None)
     source = mesh.world.on_root(lambda: source_model.open_for(place, whole))
-    identity = mesh.world.on_root(lambda: _identity(options, dataset, source, running))
+    identity = mesh.world.on_root(lambda: _identity(settings, origins, dataset, source, running))
     layout = FlatLayout(model.layout.size, tuple(boxes.part(*piece) for piece in models.pieces(model, whole)))
-    node = _node(mesh.dp) if is_shared(options) else None
+    node = _node(mesh.dp) if settings.shares_base else None
 
     def read() -> Array | None:
         if earlier is not None or (node is not None and node.rank):
@@ -116,7 +104,9 @@ def load(
     return BaseModel(models.per_layer(model, flat), identity, adapters.places_of(source, path), elements)
 
 
-def _identity(options: Options, dataset: Dataset, source: CheckpointReader, running: dict[str, Any] | None) -> dict[str, Any]:
+def _identity(
+    settings: LoraSettings, origins: Origins, dataset: Dataset, source: CheckpointReader, running: dict[str, Any] | None
+) -> dict[str, Any]:
     """Return the entries for the run's identity. A run keeps the digest and the trained tokens with which it began.
 
     running: the entries of the run that ranks join. Raises: CheckpointError.
@@ -125,15 +115,13 @@ def _identity(options: Options, dataset: Dataset, source: CheckpointReader, runn
         if not source.has_digest(running["base"]):
             raise CheckpointError(f"--weights {source.path} has changed during the run; put that model back, and resume")
         return running
-    settings = adapters_of(options)
-    assert settings is not None
-    identity = {"lora_rank": settings.rank, "lora_alpha": settings.alpha, "lora_targets": list(settings.targets)}
-    checkpoint = places.resumed_checkpoint(options)
-    resumed = {} if checkpoint is None else checkpoint.meta["identity"]
+    chosen = settings.adapters
+    identity = {"lora_rank": chosen.rank, "lora_alpha": chosen.alpha, "lora_targets": list(chosen.targets)}
+    resumed = origins.resumed_meta.get("identity", {})
     if "base" in resumed and source.has_digest(resumed["base"]):
         return identity | {name: resumed[name] for name in ("base", "lora_tokens") if name in resumed}
     identity["base"] = source.digest
-    if tokens := new_tokens.find(source, options.tokenizer, dataset):
+    if tokens := new_tokens.find(source, settings.tokenizer, dataset):
         identity["lora_tokens"] = list(tokens)
     if tokens and launch().rank == 0:  # a spare rank builds a replica of its own
         note = f"{source.path} has not learned {name_list(list(tokens.values()))}, so LoRA trains the rows of these tokens too"
@@ -146,13 +134,11 @@ def _node(dp: Communicator) -> Communicator | None:
     return dp if len(dp.layout.nodes) == 1 else dp.split_by_node()
 
 
-def adapted(options: Options, model: Model, whole: Model, base: BaseModel, split: Split, mesh: Mesh) -> tuple[Model, Model]:
+def adapted(settings: Adapters, model: Model, whole: Model, base: BaseModel, split: Split, mesh: Mesh) -> tuple[Model, Model]:
     """Return this rank's part of the model and the whole model, both with adapters as their only parameters. Collective.
 
     Raises: UsageError, on all ranks, if a pipeline leaves a rank without any adapter.
     """
-    settings = adapters_of(options)
-    assert settings is not None
     settings = settings._replace(tokens=tuple(base.identity.get("lora_tokens", ())))
     whole = lora.adapted(whole, settings)
     model = lora.numbered_like(lora.adapted(model, settings, base.params, split), whole)

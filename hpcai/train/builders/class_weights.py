@@ -17,18 +17,16 @@ from hpcai.errors import DataError, UsageError
 from hpcai.nn import losses
 from hpcai.nn.external import is_external
 from hpcai.nn.models import Model
-from hpcai.train.options.options import Options
 
 COUNT_BATCH = 1024
 """The number of samples that are read at a time to count labels that are not in memory."""
 
 
-def resolve(options: Options, dataset: Dataset, comm: Communicator) -> Dataset:
-    """Return the data set with the class weights that the options give, if any. Collective.
+def resolve(requested: str | tuple[Any, ...] | None, dataset: Dataset, comm: Communicator) -> Dataset:
+    """Return the data set with the class weights of --class-weights, if any. Collective.
 
     Raises: UsageError, on all ranks alike.
     """
-    requested = options.class_weights
     if requested is None:
         return dataset
     if not dataset.classes or dataset.context:
@@ -50,7 +48,7 @@ def balanced(counts: Array) -> Array:
     return np.where(present, counts.sum() / (present.sum() * np.maximum(counts, 1)), 1.0)
 
 
-def with_weighted_loss(model: Model, options: Options, dataset: Dataset) -> Model:
+def with_weighted_loss(model: Model, has_class_weights: bool, dataset: Dataset) -> Model:
     """Return the model with the data's class or sample weights in its loss. Raises: UsageError for a loss that takes none."""
     loss, weights = model.loss, dataset.class_weights
     if dataset.sample_weights is not None:
@@ -62,7 +60,7 @@ def with_weighted_loss(model: Model, options: Options, dataset: Dataset) -> Mode
                 f"its own ({loss.name}): leave it out"
             )
         return model._replace(loss=losses.with_sample_weights(loss))
-    if options.class_weights is None:
+    if not has_class_weights:
         return model
     if loss.weights is not None and (weights is None or not np.array_equal(loss.weights, weights)):
         raise UsageError(f"the loss of model {model.name} already has class weights; leave these or --class-weights out")

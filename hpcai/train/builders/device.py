@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 from typing import Any
 
@@ -15,8 +14,7 @@ from hpcai.core.xp import to_library
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.ops.gpu import device
-from hpcai.train.options import compatibility
-from hpcai.train.options.options import Options
+from hpcai.train.groups import Compute
 
 FREE_TO_DATA_RATIO = 4
 """The data set is kept on the device if it takes at most 1 / FREE_TO_DATA_RATIO of the free memory; else each batch is copied
@@ -26,21 +24,21 @@ there.
 ARRAYS = ("x_train", "y_train", "x_test", "y_test", "x_validation", "y_validation", "sample_weights")
 
 
-def library(options: Options, comm: Communicator, gpu: int | None = None) -> Any:
+def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any:
     """Return this rank's array library, numpy or cupy, and make the rank's device the current one. Collective.
 
     The ranks of a node take its visible devices in turn. With --device auto, all ranks take numpy if any rank has no GPU: GPUs
     and CPUs round differently, so the replicas would drift apart. gpu: the number of this rank's GPU, if it is not its turn.
     Raises: UsageError, on all ranks alike, if --device cuda is not possible on some rank.
     """
-    if options.device == "cpu":
+    if compute.device == "cpu":
         return np
-    if needing := compatibility.needing_cpu(options):
-        return _take_cpu(comm, f"{needing} needs it")
+    if compute.needing_cpu:
+        return _take_cpu(comm, f"{compute.needing_cpu} needs it")
     xp, problem = np, ""
     try:
         xp = device.gpu(comm.split_by_node().rank if gpu is None else gpu)
-        if any("bf16" in str(value) for value in (options.dtype, options.pulls, options.compress, options.compress_layers)):
+        if compute.uses_bf16:
             problem = device.bf16_problem()
     except UsageError as error:
         problem = str(error)
@@ -49,7 +47,7 @@ def library(options: Options, comm: Communicator, gpu: int | None = None) -> Any
         return xp
     rank, reason = failure
     where = "" if votes.all_true(comm, problem) else f" on rank {rank}"
-    if options.device != "cuda":
+    if compute.device != "cuda":
         return _take_cpu(comm, f"no GPU{where}: {reason}")
     raise UsageError(f"--device cuda{where}: {reason}; to train on the CPU, use --device cpu")
 
@@ -60,13 +58,13 @@ def _take_cpu(comm: Communicator, reason: str) -> Any:
     return np
 
 
-def gpu_after_failure(options: Options, comm: Communicator, joins: bool) -> int | None:
+def gpu_after_failure(compute: Compute, comm: Communicator, joins: bool) -> int | None:
     """Return the number of this rank's GPU on a changed set of ranks; None on CPUs. Collective.
 
     A survivor keeps the GPU that holds its state. A rank that joins keeps its own if that is free, and else takes the first free
     one. Survivors come first in `comm`.
     """
-    if options.device == "cpu":
+    if compute.device == "cpu":
         return None
     node, taken = comm.split_by_node(), list[int]()
     for current, is_new in node.allgather_object((_current_gpu(), joins)):
@@ -82,17 +80,9 @@ def _current_gpu() -> int:
         return 0
 
 
-def resolve(options: Options, comm: Communicator) -> Options:
-    """Return the options with "cpu" for --device auto if the run cannot use GPUs. Collective. Raises: as `library`.
-
-    "auto" stays if GPUs can be used: then a user's own model still decides (see setup/data.py).
-    """
-    return dataclasses.replace(options, device="cpu") if library(options, comm) is np else options
-
-
-def library_of(options: Options) -> Any:
+def library_of(name: str) -> Any:
     """Return cupy for --device cuda, else numpy. Not collective: `library` has chosen this rank's GPU."""
-    return device.import_cupy() if options.device == "cuda" else np
+    return device.import_cupy() if name == "cuda" else np
 
 
 def to_device(dataset: Dataset, xp: Any) -> Dataset:

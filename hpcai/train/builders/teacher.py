@@ -16,7 +16,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models, table, teacher
 from hpcai.nn.models import Model
-from hpcai.train.options.options import Options
+from hpcai.train.groups import TeacherSettings
 
 LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
 """The losses of models that give a score for each class."""
@@ -25,16 +25,15 @@ INPUT_KEYS = ("shape", "classes", "context", "scale", "shift")
 """The properties of the inputs that must be equal for teacher and student (see Dataset.inputs)."""
 
 
-def require(options: Options, dataset: Dataset, student: Model) -> None:
+def require(place: str, dataset: Dataset, student: Model, has_class_weights: bool) -> None:
     """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data. Reads no parameters."""
-    assert options.teacher is not None
-    path = f"--teacher {options.teacher}"
-    is_weighted = options.class_weights is not None or student.loss.is_weighted
+    path = f"--teacher {place}"
+    is_weighted = has_class_weights or student.loss.is_weighted
     if not dataset.classes or dataset.features or student.loss.name not in LOSSES or is_weighted:
         raise UsageError(
             f"{path}: a teacher is for models with a score for each class and the usual loss, without --class-weights"
         )
-    checkpoint = finding.newest(options.teacher)
+    checkpoint = finding.newest(place)
     meta = older.completed(checkpoint.meta, checkpoint.path)
     weights.require_unquantised(path, meta, "a teacher")
     teacher_inputs, student_inputs = meta["inputs"], dataset.inputs
@@ -58,16 +57,16 @@ def _without_statistics(encoding: dict[str, Any] | None) -> dict[str, Any] | Non
 
 
 def with_teacher(
-    student: Model, options: Options, comm: Communicator, dtype: np.dtype, xp: Any
+    student: Model, settings: TeacherSettings | None, comm: Communicator, dtype: np.dtype, xp: Any
 ) -> tuple[Model, dict[str, str] | None]:
     """Return the model with the teacher in its loss, and a record of the teacher's checkpoint. Collective.
 
     Without --teacher, return the unchanged model and None. Rank 0 reads the teacher, and each rank holds all of it.
     Raises: CheckpointError, on all ranks alike.
     """
-    if options.teacher is None:
+    if settings is None:
         return student, None
-    path = options.teacher
+    path = settings.path
     read_on_root: list[Array] = []
 
     def read() -> tuple[dict[str, Any], dict[str, Any], dict[str, str]]:
@@ -84,7 +83,7 @@ def with_teacher(
     def scores(x: Array) -> Array:
         return models.forward(model, params, models.caches(model), x)
 
-    loss = teacher.taught(student.loss, scores, options.temperature, options.teacher_weight)
+    loss = teacher.taught(student.loss, scores, settings.temperature, settings.weight)
     return student._replace(loss=loss._replace(teacher=flat)), parent
 
 

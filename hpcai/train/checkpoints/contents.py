@@ -8,8 +8,8 @@ from hpcai.checkpoint.contents import FlatLayout, Manifest
 from hpcai.run.state import Capture
 from hpcai.train.checkpoints import identity
 from hpcai.train.history import Progress
-from hpcai.train.options import own_name, remarks
-from hpcai.train.options.options import Options
+from hpcai.train.options import own_name
+from hpcai.train.options.record import OptionsRecord
 from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import provenance
@@ -21,8 +21,8 @@ T = TypeVar("T")
 class ReplicaState:
     """The RunState of training. Before the arrays change after a capture, call `replica.snapshot.wait_before_change`."""
 
-    def __init__(self, options: Options, replica: Replica, progress: Progress):
-        self._options = options
+    def __init__(self, record: OptionsRecord, replica: Replica, progress: Progress):
+        self._record = record
         self._replica = replica
         self._progress = progress
         self._layouts: list[FlatLayout] = []
@@ -33,7 +33,7 @@ class ReplicaState:
         world = replica.mesh.world
         if not self._layouts:
             self._layouts = self._of_each_layout(arrays.flat_layout(replica))
-        meta = _meta(self._options, replica, self._progress, world.rank)
+        meta = _meta(self._record, replica, self._progress, world.rank)
         meta["mesh"] = replica.mesh.sizes._asdict()
         meta["ranks"] = world.size
         meta["counters"] = self._of_each_layout(arrays.counters(replica))
@@ -59,24 +59,24 @@ class ReplicaState:
         return [by_index[index] for index in sorted(by_index)]
 
 
-def _meta(options: Options, replica: Replica, progress: Progress, rank: int) -> dict[str, Any]:
+def _meta(record: OptionsRecord, replica: Replica, progress: Progress, rank: int) -> dict[str, Any]:
     """Return what a checkpoint's manifest says about the run."""
-    meta: dict[str, Any] = {"identity": identity.of(options, replica), "progress": progress.fields()}
-    meta |= {"compress": options.compress, "cut": replica.cut, "options": remarks.recorded(options)}
+    meta: dict[str, Any] = {"identity": identity.of(record, replica), "progress": progress.fields()}
+    meta |= {"compress": record.value("compress"), "cut": replica.cut, "options": record.affecting_results()}
     meta["data"] = identity.data_of(replica)
     if time := (replica.contents or {}).get(identity.TEMPLATE_TIME):
         meta[identity.TEMPLATE_TIME] = time
     meta["buckets"] = {"bytes": replica.bucket_bytes, "layout": str(replica.mesh.world.layout)}
     named = arrays.named_counters(replica)
     meta |= {"loss_scale": named.pop("loss_scale", None), "strategy": named}
-    if options.keep_best is not None:
+    if record.value("keep_best") is not None:
         meta["keeps_best"] = True
     if replica.base is not None:
         meta["base"] = replica.base.places
     if replica.encoding is not None:
         meta["encoding"] = replica.encoding
-    meta["inputs"] = replica.inputs | {"own_model": own_name.is_own(options.model or "")}
+    meta["inputs"] = replica.inputs | {"own_model": own_name.is_own(record.value("model"))}
     if rank == 0:  # rank 0 writes the manifest
-        meta |= {"provenance": provenance.for_options(options), "parents": progress.parents}
+        meta |= {"provenance": provenance.for_options(record), "parents": progress.parents}
         meta |= {} if progress.privacy is None else {"privacy": ledger.statement(progress.privacy)}
     return meta

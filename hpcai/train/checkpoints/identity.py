@@ -16,7 +16,8 @@ from hpcai.data.fingerprint import changed as changed_data
 from hpcai.errors import CheckpointError
 from hpcai.nn.table import MODELS
 from hpcai.train.options import own_name
-from hpcai.train.options.options import RENAMED, Options
+from hpcai.train.options.options import RENAMED
+from hpcai.train.options.record import OptionsRecord
 from hpcai.train.replica import Replica
 from hpcai.train.state import arrays, restoring
 
@@ -48,17 +49,17 @@ def data_of(replica: Replica) -> Contents | None:
     return replica.contents and {name: value for name, value in replica.contents.items() if name != TEMPLATE_TIME}
 
 
-def of(options: Options, replica: Replica) -> dict[str, Any]:
+def of(record: OptionsRecord, replica: Replica) -> dict[str, Any]:
     """Return the identity of a run, as JSON values."""
-    names = (*IDENTITY, *IDENTITY_OF.get(options.model or "", ()))
-    values = {name: getattr(options, RENAMED.get(name, name)) for name in names}
+    names = (*IDENTITY, *IDENTITY_OF.get(record.value("model"), ()))
+    values = {name: record.value(name) for name in names}
     values = {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
-    if own_name.is_own(options.model or ""):  # its function may have moved to another module
+    if own_name.is_own(record.value("model")):  # its function may have moved to another module
         values["model"] = replica.whole.name
-    if options.architecture is None:  # the identity of a gpt stays as earlier versions wrote it
+    if record.value("architecture") is None:  # the identity of a gpt stays as earlier versions wrote it
         values.pop("architecture", None)
-    if options.augment:  # the identity of other runs stays as earlier versions wrote it
-        values["augment"] = list(options.augment)
+    if record.value("augment"):  # the identity of other runs stays as earlier versions wrote it
+        values["augment"] = list(record.value("augment"))
     if replica.base is not None:
         values |= replica.base.identity
     return values | {
@@ -68,15 +69,20 @@ def of(options: Options, replica: Replica) -> dict[str, Any]:
     }
 
 
-def check(checkpoint: CheckpointReader, options: Options, replica: Replica) -> None:
+def check(checkpoint: CheckpointReader, record: OptionsRecord, replica: Replica) -> None:
     """Raise CheckpointError if the checkpoint belongs to a run with another model, order of samples, or data."""
     weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
     weights.require_run(checkpoint)
-    if (was_private := "privacy" in checkpoint.meta["progress"]) != bool(options.private):
+    if (was_private := "privacy" in checkpoint.meta["progress"]) != bool(record.value("private")):
         advice = "give --private as before" if was_private else "its steps had no noise; start afresh without --resume"
         raise CheckpointError(f"checkpoint {checkpoint.path} was made with{'' if was_private else 'out'} --private; {advice}")
-    new = dict.fromkeys(("augment", "architecture", *adapters.IDENTITY)) | of(options, replica)
-    old = {name: MODELS[model].options[name] for model, names in IDENTITY_OF.items() if model == options.model for name in names}
+    new = dict.fromkeys(("augment", "architecture", *adapters.IDENTITY)) | of(record, replica)
+    old = {
+        name: MODELS[model].options[name]
+        for model, names in IDENTITY_OF.items()
+        if model == record.value("model")
+        for name in names
+    }
     old |= checkpoint.meta.get("identity", {})
     if old.get("teacher") == "" and new["teacher"]:  # earlier versions stored no digest of a pretrained teacher
         old["teacher"] = new["teacher"]

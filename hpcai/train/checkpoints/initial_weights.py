@@ -6,20 +6,18 @@ from hpcai.checkpoint import finding, privacy
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
 from hpcai.train.checkpoints import source_model
-from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
 from hpcai.train.state import restoring
 
 
-def initialize(options: Options, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
-    """Fill a fresh replica's parameters from the checkpoint of --weights, if any; return the run's parent records. Collective.
+def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
+    """Fill a fresh replica's parameters from `path`, that of --weights, if any; return the run's parent records. Collective.
 
     Raises: CheckpointError, on all ranks alike, if the checkpoint does not exist or its parameters do not match this run's model.
     """
-    if options.weights is None:
+    if path is None:
         replica.strategy.restored(replica.state)
         return []
-    path = options.weights
     if replica.base is None:
         checkpoint = comm.on_root(lambda: source_model.open_for(path, replica.whole))
         restoring.restore(replica, comm.on_all(lambda: restoring.read(replica, checkpoint, only_parameters=True)), [], {})

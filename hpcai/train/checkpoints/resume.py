@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.format import CheckpointReader
@@ -14,16 +14,15 @@ from hpcai.checkpoint.pretrained.hub import BESIDE_WEIGHTS
 from hpcai.checkpoint.storage import Store
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import CheckpointError
-from hpcai.parallel.mesh import sizes
 from hpcai.parallel.stages import Cut
 from hpcai.run.folder import RUN_FILES
 from hpcai.run.run import Run
 from hpcai.train.buckets import OVERLAPPED_BUCKET_BYTES
 from hpcai.train.checkpoints import identity, initial_weights
-from hpcai.train.checkpoints.places import folder_of, resumed_checkpoint
+from hpcai.train.checkpoints.origins import Origins
+from hpcai.train.groups import Parallelism
 from hpcai.train.history import Progress
-from hpcai.train.options import remarks
-from hpcai.train.options.options import Options
+from hpcai.train.options.record import OptionsRecord
 from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
 from hpcai.train.state import arrays, restoring
@@ -32,77 +31,47 @@ WRITTEN = (*RUN_FILES, "loss.png", *BESIDE_WEIGHTS, ledger.FILE)
 """The names of the files and folders that a run writes into its folder."""
 
 
-def folders(options: Options) -> list[Path]:
-    """Return the local folders that a run writes into and locks: the run's folder and the folder of its checkpoints."""
-    return folder_of(options).local_folders()
-
-
-def resumed_meta(options: Options) -> dict[str, Any]:
-    """Return the metadata of the checkpoint that the run resumes; empty if there is none. On one rank."""
-    reader = resumed_checkpoint(options)
-    return {} if reader is None else reader.meta
-
-
-def resumed_path(options: Options) -> str:
-    """Return the path of the checkpoint that the run resumes; empty if there is none. On one rank."""
-    reader = resumed_checkpoint(options)
-    return "" if reader is None else reader.path
-
-
-def has_checkpoints(options: Options) -> bool:
-    """Return whether --resume names any checkpoint, even a broken one. On one rank."""
-    if options.resume == "never":
-        return False
-    try:
-        store, name = folder_of(options).resumed()
-        return bool(name or store.names())
-    except (CheckpointError, OSError):
-        return True  # `prepare` reports the error
-
-
-def is_outdated(options: Options, store: Store, step: int) -> bool:
+def is_outdated(origins: Origins, store: Store, step: int) -> bool:
     """Return whether the resumed checkpoint is from an earlier version and lacks what predictions need.
 
     Such a checkpoint is written again, even if no step is left. Only a local folder can replace a checkpoint atomically, so in
     other stores the old checkpoint stays.
     """
-    meta = resumed_meta(options)
+    meta = origins.resumed_meta
     return bool(meta) and "inputs" not in meta and (isinstance(store, LocalStore) or naming.name_of(step) not in store.names())
 
 
-def changed(options: Options, step: int) -> str:
+def changed(origins: Origins, record: OptionsRecord, step: int) -> str:
     """Describe the options that differ from those of the resumed checkpoint, which has this step. On one rank."""
     with contextlib.suppress(CheckpointError, OSError):
-        store, name = folder_of(options).resumed()
-        if options.resume != "never" and name in ("", naming.name_of(step)):
-            return remarks.changed(format.open_checkpoint(store, naming.name_of(step)).meta.get("options"), options)
+        source = origins.resumed
+        if source is not None and source.step != step:  # its arrays were broken, so the run has taken an older one
+            source = format.open_checkpoint(origins.folder.resumed()[0], naming.name_of(step))
+        if source is not None:
+            return record.changes_since(source.meta.get("options"))
     return ""
 
 
-def compression(options: Options) -> str | None:
-    """Return the choice of --compress in the checkpoint that the run resumes; None if there is none."""
-    return resumed_meta(options).get("compress")
-
-
-def cut(options: Options, comm: Communicator) -> Cut:
+def cut(origins: Origins, parallelism: Parallelism, comm: Communicator) -> Cut:
     """Return the cut of pipeline stages in the resumed checkpoint, if it has as many stages; else None. Collective."""
+    ranks = parallelism.axes.pp
 
     def find() -> Cut:
-        meta = resumed_meta(options) if options.mesh else {}
-        same = meta.get("cut") and meta["mesh"]["pp"] == sizes(options.mesh, comm.size).pp
-        return meta["cut"] if same and len(meta["cut"]) == meta["mesh"]["pp"] * (options.pipeline_chunks or 1) else None
+        meta = origins.resumed_meta
+        fits = meta.get("cut") and meta["mesh"]["pp"] == ranks and len(meta["cut"]) == ranks * parallelism.chunks
+        return meta["cut"] if fits else None
 
-    return comm.on_root(find)
+    return comm.on_root(find) if ranks > 1 else None
 
 
-def bucket_bytes(options: Options, comm: Communicator) -> int | None:
+def bucket_bytes(origins: Origins, comm: Communicator) -> int | None:
     """Return the resumed checkpoint's size of buckets, if it was written on this layout of several nodes. Collective.
 
     A checkpoint that records no size is from a version whose overlapped buckets had a fixed size.
     """
 
     def find() -> int | None:
-        meta = resumed_meta(options)
+        meta = origins.resumed_meta
         if "buckets" not in meta:
             return OVERLAPPED_BUCKET_BYTES if meta.get("ranks") == comm.size else None
         return meta["buckets"]["bytes"] if meta["buckets"]["layout"] == str(comm.layout) else None
@@ -110,24 +79,24 @@ def bucket_bytes(options: Options, comm: Communicator) -> int | None:
     return comm.on_root(find) if len(comm.layout.nodes) > 1 else None
 
 
-def start(options: Options, replica: Replica, run: Run) -> Progress:
+def start(origins: Origins, record: OptionsRecord, replica: Replica, run: Run) -> Progress:
     """Return the progress from which to begin. With a checkpoint, `replica` is filled from it. Without one, files of an earlier
     run in the folder are moved to previous-N, so that runs do not mix. Collective.
 
     Raises: CheckpointError, on all ranks, if no candidate can be read, or the checkpoint belongs to another run.
     """
-    return restored(options, replica, run.resume) or start_afresh(options, replica)
+    return restored(origins, record, replica, run.resume) or start_afresh(origins, replica)
 
 
-def start_afresh(options: Options, replica: Replica) -> Progress:
+def start_afresh(origins: Origins, replica: Replica, is_private: bool = False) -> Progress:
     """Give the replica the parameters of --weights, if any, and move an earlier run's files aside. Collective."""
     comm = replica.mesh.world
-    folder = folder_of(options)
+    folder = origins.folder
     comm.on_root(folder.require_free)
-    parents = initial_weights.initialize(options, replica, comm)
+    parents = initial_weights.initialize(origins.weights, replica, comm)
     if replica.teacher:
         parents.append(replica.teacher)
-    kept = ledger.FILE if options.private and options.resume != "never" else ""  # steps before the first checkpoint count
+    kept = ledger.FILE if is_private and folder.resume != "never" else ""  # steps before the first checkpoint count
 
     def set_aside() -> None:
         if folder.set_aside(name for name in WRITTEN if name != kept):
@@ -137,7 +106,7 @@ def start_afresh(options: Options, replica: Replica) -> Progress:
     return Progress(parents=parents)
 
 
-def restored(options: Options, replica: Replica, search: Search | None = None) -> Progress | None:
+def restored(origins: Origins, record: OptionsRecord, replica: Replica, search: Search | None = None) -> Progress | None:
     """Fill `replica` from a checkpoint as in `start`; return None if there are no checkpoints. Writes nothing. Collective.
 
     search: `Run.resume`; None where no run is open.
@@ -145,10 +114,10 @@ def restored(options: Options, replica: Replica, search: Search | None = None) -
     comm = replica.mesh.world
 
     def read(source: CheckpointReader) -> _Loaded:
-        comm.on_root(lambda: identity.check(source, options, replica))
+        comm.on_root(lambda: identity.check(source, record, replica))
         return _Loaded(source, restoring.read(replica, source))
 
-    loaded = folder_of(options).read(comm, read) if search is None else search(read)
+    loaded = origins.folder.read(comm, read) if search is None else search(read)
     return None if loaded is None else _restore(loaded, replica, comm)
 
 

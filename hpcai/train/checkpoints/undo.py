@@ -13,8 +13,9 @@ from pathlib import Path
 from hpcai.checkpoint import naming
 from hpcai.core import log
 from hpcai.errors import CheckpointError, DataError, RankFailed, UsageError
+from hpcai.run.folder import RunFolder
 from hpcai.train.checkpoints import resume
-from hpcai.train.options.options import Options
+from hpcai.train.groups import Outputs
 from hpcai.train.reporting import outputs
 
 REFUSALS = (UsageError, DataError, CheckpointError)
@@ -23,9 +24,9 @@ REFUSALS = (UsageError, DataError, CheckpointError)
 class FolderUndo:
     """Undoes the changes of a fresh run to its folders, on the rank that has called `record`."""
 
-    def __init__(self, options: Options):
-        self._options = options
-        self._folders = resume.folders(options)
+    def __init__(self, folder: RunFolder, files: Outputs):
+        self._files = files
+        self._folders = folder.local_folders()
         self._existed: set[Path] = set()
         self._asides: dict[Path, Path] = {}
         self._metrics: bytes | None = None
@@ -35,8 +36,8 @@ class FolderUndo:
         self._existed = {path for path in self._outputs() if path.exists()}
         for folder in self._folders:
             self._asides[folder] = folder / naming.next_previous(path.name for path in _children(folder))
-        metrics = outputs.metrics_path(self._options)
-        if self._options.metrics_file and metrics.is_file():  # it is not moved aside, and a fresh run empties it
+        metrics = outputs.metrics_path(self._files)
+        if self._files.monitoring.metrics_file and metrics.is_file():  # it is not moved aside, and a fresh run empties it
             self._metrics = metrics.read_bytes()
 
     @contextlib.contextmanager
@@ -66,12 +67,12 @@ class FolderUndo:
         for source, target in moves:
             source.rename(target)
         if self._metrics is not None:
-            outputs.metrics_path(self._options).write_bytes(self._metrics)
+            outputs.metrics_path(self._files).write_bytes(self._metrics)
         for aside in self._asides.values():
             if aside.exists():
                 for folder in (*_children(aside), aside):
                     folder.rmdir()
-        tensorboard = outputs.tensorboard_folder(self._options)
+        tensorboard = outputs.tensorboard_folder(self._files)
         if tensorboard.exists() and tensorboard not in self._existed:
             tensorboard.rmdir()
         if moves:
@@ -80,7 +81,7 @@ class FolderUndo:
     def _outputs(self) -> list[Path]:
         """List the paths that a run may write before its first step ends."""
         named = [folder / name for folder in self._folders for name in resume.WRITTEN]
-        return [*named, *outputs.files(self._options), *_children(outputs.tensorboard_folder(self._options))]
+        return [*named, *outputs.files(self._files), *_children(outputs.tensorboard_folder(self._files))]
 
 
 def _children(folder: Path) -> list[Path]:

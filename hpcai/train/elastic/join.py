@@ -38,7 +38,7 @@ def main() -> int:
         if outcome is None:
             return deadlines.quit()  # the other ranks continue without this one
     comm, (invitation, dataset, replica) = outcome[0]
-    membership = Membership(transport, invitation.target_ranks, invitation.options.spare_ranks, given_up=given_up)
+    membership = Membership(transport, invitation.target_ranks, invitation.plan.failures.spare_ranks, given_up=given_up)
     return run_command("hpcai.train", lambda: continue_run(membership, comm, invitation, dataset, replica, is_replacement=True))
 
 

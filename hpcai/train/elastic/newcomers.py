@@ -1,6 +1,6 @@
 """Replacements for ranks that failed: spare ranks, which wait from the start, or new ranks, which are started.
 
-Rank 0 sends a replacement the options and the progress, and a new rank the data. The state comes from the memory of other ranks.
+Rank 0 sends a replacement the plan and the progress, and a new rank the data. The state comes from the memory of other ranks.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import LaunchError, RankFailed
 from hpcai.ops import blas
 from hpcai.train.history import Progress
-from hpcai.train.options.options import Options
+from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Decided, Replica
 from hpcai.train.setup.data import broadcast_dataset, load_local
 from hpcai.train.state import transfer
@@ -86,7 +86,7 @@ def spawn_ranks(training: Training) -> bool:
 
 
 def _welcome(training: Training, comm: Communicator, with_data: bool = False) -> RankState:
-    """Send options and state to the replacements, the last ranks of `comm`, and the data if they lack them. Collective; the
+    """Send plan and state to the replacements, the last ranks of `comm`, and the data if they lack them. Collective; the
     replacements call `join`.
     """
     comm.transport.connect_all()
@@ -94,14 +94,14 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
     before = training.run.recoveries, training.lost, training.failed_at
     share_of_cores, token = host.cores_per_rank(), training.run.locks.token
     invitation = Invitation(
-        training.options, *now, training.membership.target_size, share_of_cores, *before, token, training.in_script
+        training.plan, *now, training.membership.target_size, share_of_cores, *before, token, training.in_script
     )
     comm.broadcast_object(invitation)
     if with_data:
         broadcast_dataset(comm, lambda: training.dataset)
     alive = set(range(training.comm.size))
     fresh = transfer.rebuild_replica(
-        training.options, training.dataset, comm, training.replica, alive, training.replica.decided, joined=True
+        training.plan, training.dataset, comm, training.replica, alive, training.replica.decided, joined=True
     )
     return RankState(comm, fresh, training.progress)
 
@@ -109,7 +109,7 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
 class Invitation(NamedTuple):
     """The first message to a new rank."""
 
-    options: Options
+    plan: TrainingPlan
     progress: Progress
     decided: Decided
     summed_votes: Array
@@ -133,9 +133,9 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     assert isinstance(invitation, Invitation)
     blas.limit_threads(invitation.cores)
     if dataset is None:
-        dataset = broadcast_dataset(comm, lambda: None, lambda: load_local(invitation.options))
+        dataset = broadcast_dataset(comm, lambda: None, lambda: load_local(invitation.plan.data, invitation.plan.origins))
     return (
         invitation,
         dataset,
-        transfer.rebuild_replica(invitation.options, dataset, comm, None, set(), invitation.decided, joined=True),
+        transfer.rebuild_replica(invitation.plan, dataset, comm, None, set(), invitation.decided, joined=True),
     )

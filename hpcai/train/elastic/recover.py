@@ -29,9 +29,8 @@ from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.mixed import skips_overflow
 from hpcai.train import step
 from hpcai.train.elastic import newcomers
+from hpcai.train.groups import Failures
 from hpcai.train.history import Progress
-from hpcai.train.options import own_name
-from hpcai.train.options.options import Options
 from hpcai.train.private import ledger
 from hpcai.train.replica import Decided, Replica
 from hpcai.train.state import transfer
@@ -64,7 +63,7 @@ def recover(training: Training) -> None:
         _require_recoverable(training)
     finish_recovery(training, names)
     training.run.note_recovery(training.lost, before, perf_counter() - began)
-    training.run.announce_recovery(f"; {training.membership.spares} spare left" if training.options.spare_ranks else "")
+    training.run.announce_recovery(f"; {training.membership.spares} spare left" if training.failures.spare_ranks else "")
 
 
 def _require_recoverable(training: Training) -> None:
@@ -90,7 +89,7 @@ def finish_recovery(training: Training, names: list[int]) -> None:
 
 def _replace_missing(training: Training) -> bool:
     """Start missing ranks. Return False, on all ranks, if another rank failed meanwhile."""
-    if training.options.elastic != "grow" or training.comm.size >= training.membership.target_size:
+    if training.failures.elastic != "grow" or training.comm.size >= training.membership.target_size:
         return True
     with deadlines.collective_deadline("the start of new ranks", RanksLost.exit_code, job.JOIN_TIMEOUT_S):
         return newcomers.spawn_ranks(training)
@@ -150,10 +149,10 @@ def _rebuild(training: Training, comm: Communicator, reports: list[SurvivorRepor
         ledger.count_repetition(progress.privacy)
     if old.role.servers and not old.role.lockstep and comm.size == 1:
         raise RanksLost(
-            f"a single rank is left, but --strategy {training.options.strategy} needs a worker and a server; start again with "
+            f"a single rank is left, but --strategy {training.plan.strategy.name} needs a worker and a server; start again with "
             "--resume auto to continue from the last checkpoint"
         )
-    fresh = transfer.rebuild_replica(training.options, training.dataset, comm, old, alive, old.decided, joined=False)
+    fresh = transfer.rebuild_replica(training.plan, training.dataset, comm, old, alive, old.decided, joined=False)
     return RankState(comm, fresh, progress)
 
 
@@ -198,25 +197,23 @@ def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
         replica.undo.restore(step_number, replica.persistent())
 
 
-def prepare(options: Options, comm: Communicator) -> Membership:
+def prepare(failures: Failures, comm: Communicator) -> Membership:
     """Return the ranks that train and those that wait, prepared for failures. Collective. Raises: UsageError."""
-    check(options, comm)
+    check(failures, comm)
     timeouts.survive_timeouts(False)  # undo the setting of an earlier run in this process
-    spares = options.spare_ranks
+    spares = failures.spare_ranks
     membership = Membership(comm.transport, training_ranks(comm.size, spares), spares, spares)
-    if options.elastic == "shrink":
+    if failures.elastic == "shrink":
         membership.prepare()
     return membership
 
 
-def check(options: Options, comm: Communicator) -> None:
+def check(failures: Failures, comm: Communicator) -> None:
     """Raise UsageError if --elastic is given and the run could not survive the failure of ranks."""
-    if options.elastic == "never":
+    if failures.elastic == "never":
         return
-    if options.elastic == "grow":
-        own_name.require_names({"--model": options.model or "", "--optimizer": options.optimizer})
-    reason = comm.transport.why_not_elastic(options.elastic == "grow")
+    reason = comm.transport.why_not_elastic(failures.elastic == "grow")
     if not reason and not comm.notices_ends:
         reason = "ranks cannot see here that another ends (needs Linux 5.3 and one PID namespace); HPCAI_NODE=0 leaves it to MPI"
     if reason:
-        raise UsageError(f"--elastic {options.elastic}: {reason}")
+        raise UsageError(f"--elastic {failures.elastic}: {reason}")

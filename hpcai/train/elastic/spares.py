@@ -8,9 +8,9 @@ loads no code: a failure costs as much as continuing with fewer ranks, plus the 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import signal
 import sys
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from hpcai.comm import deadlines, handlers, job, threads
@@ -20,11 +20,9 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RanksLost
 from hpcai.train.elastic import newcomers
-from hpcai.train.options import own_name
-from hpcai.train.options.options import Options
+from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.setup import memory_check
-from hpcai.train.state import transfer
 from hpcai.train.step import train_step
 from hpcai.train.training import batch_of, sample_buffer
 
@@ -39,34 +37,34 @@ class Takeover(NamedTuple):
     replica: Replica
 
 
-def warm_up(options: Options, dataset: Dataset) -> None:
+def warm_up(plan: TrainingPlan, dataset: Dataset) -> None:
     """Make a local step on one sample, and drop its result. That loads the code of model and kernels, which takes half a second.
     Otherwise ranks would wait that long for a spare rank in a recovery, and for a server in the first evaluation.
 
     A user's own model is skipped, since a step may change its state.
     """
-    if memory_check.whole_model_fits(options, dataset) and not own_name.is_own(options.model or ""):
-        options = dataclasses.replace(transfer.options_for_ranks(options, 1), batch=1, device="cpu")
+    if memory_check.whole_model_fits(plan, dataset) and not plan.model.is_own:
+        plan = plan.for_ranks(1)._replace(batching=plan.batching._replace(size=1), compute=plan.compute._replace(device="cpu"))
         with contextlib.suppress(Exception):  # the run itself will raise and report the error
-            replica = new_replica(options, dataset, threads.alone())
-            x, target, samples = batch_of(dataset, options, replica, 0, sample_buffer(dataset, 1, replica))
+            replica = new_replica(plan, dataset, threads.alone())
+            x, target, samples = batch_of(dataset, plan.batching, replica, 0, sample_buffer(dataset, 1, replica))
             train_step(replica, x, target, samples, 0, 0.0)
 
 
-def training_ranks(options: Options, dataset: Dataset, membership: Membership, comm: Communicator) -> Communicator | None:
+def training_ranks(plan: TrainingPlan, dataset: Dataset, membership: Membership, comm: Communicator) -> Communicator | None:
     """Return the communicator of the ranks that train; None on a spare rank. Collective."""
-    if not options.spare_ranks:
+    if not plan.failures.spare_ranks:
         return comm
-    warm_up(options, dataset)
+    warm_up(plan, dataset)
     ranks = comm.split(0 if comm.rank < membership.target_size else None)
     if ranks is not None:
         job.adopt(ranks)
     return ranks
 
 
-def stand_by(options: Options, dataset: Dataset, membership: Membership) -> Takeover:
+def stand_by(signals: Sequence[str], dataset: Dataset, membership: Membership) -> Takeover:
     """Wait until this rank is needed, and return its state. If the run ends first, the process exits here."""
-    handlers.ignore(signal.Signals[f"SIG{name}"] for name in (*options.signals, "INT"))  # training ranks handle signals for all
+    handlers.ignore(signal.Signals[f"SIG{name}"] for name in (*signals, "INT"))  # training ranks handle signals for all
     timeouts.survive_timeouts()
     while not membership.run_ended():
         with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):

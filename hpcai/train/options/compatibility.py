@@ -274,7 +274,7 @@ def _refusal(subject: str, name: str, actual: Any, expected: Allowed) -> str:
     """Return the sentence that refuses the value of the option `name`. subject: the options that forbid this value."""
     got = spelled(name, actual)
     sentence = f"needs {spelled(name, expected.words)}, got {got}" if expected.words else f"does not work with {got}"
-    if name == "data":  # a path that lacks its kind is the usual mistake
+    if name == "data" and not is_own(actual):  # a path that lacks its kind is the usual mistake
         completed = with_kind(actual, expected.words.partition(":")[0])
         if expected.test(completed):
             return f"{subject} {sentence}; write --data {completed}"
@@ -323,14 +323,14 @@ def _check_numbers(options: Options) -> None:
 
 def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
     """Raise UsageError for numbers that do not fit the number of data-parallel ranks."""
-    batch, workers = options.batch, strategies.workers(options, axes.dp)
-    if strategies.has_servers(options) and axes.dp <= options.servers:
+    batch, workers = options.batch, strategies.workers(options.strategy, options.servers, axes.dp)
+    if strategies.has_servers(options.strategy) and axes.dp <= options.servers:
         raise UsageError(
             f"--strategy {options.strategy} with {counted(options.servers, 'server')} needs workers too: start "
             f"{counted(options.servers + 1, 'rank')} at least, not {axes.dp}, or give fewer --servers"
         )
     parts = workers * options.micro_batches
-    is_free = options.resume == "never"  # a resumed run must keep its batch; setup/data.py checks runs without a checkpoint
+    is_free = options.resume == "never"  # a resumed run must keep its batch; planning/checks.py covers runs without one
     if is_free and batch % parts and options.micro_batches > 1 and options.elastic == "never":
         raise UsageError(
             f"--batch {batch} does not divide into {options.micro_batches} micro-batches on each of dp={workers} ranks; "

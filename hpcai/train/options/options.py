@@ -110,7 +110,7 @@ OWN_LR = 1e-3
 """The default learning rate of a user's own optimizer."""
 
 SMALL_TABLE: dict[str, Any] = {"hidden": (128,), "weight_decay": 4.5, "validation": 0.1, "patience": 60, "epochs": 500}
-"""The defaults for a small table (see setup/small_table.py). The weight decay is divided by the number of training rows, as a
+"""The defaults for a small table (see planning/small_table.py). The weight decay is divided by the number of training rows, as a
 prior on the weights is. bench/results/tables.md compares the results with scikit-learn's.
 """
 
@@ -125,7 +125,7 @@ FINE_TUNING: dict[str, Any] = {
     "epochs": 3,
 }
 LORA_LR = 4e-4
-"""The defaults for fine-tuning a language model, from which setup/fine_tuning.py begins, and the learning rate of adapters."""
+"""The defaults for fine-tuning a language model, from which planning/fine_tuning.py begins, and the learning rate of adapters."""
 
 _DILOCO = strategies.STRATEGIES["diloco:H"].options
 

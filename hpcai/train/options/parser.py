@@ -1,6 +1,7 @@
 """Read options from flags, HPCAI_ variables and --config files, in this order of precedence, or from Python values.
 
-The parser converts each value with its reader (readers.py), fills in defaults, and checks the combination (compatibility.py).
+The parser converts each value with its reader (readers.py), fills in defaults (defaults.py), and checks the combination
+(compatibility.py). It opens no file except those of --config.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import functools
 import json
 import os
 import typing
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
@@ -20,16 +21,15 @@ from hpcai.core.arguments import usage_error
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.data import sources
 from hpcai.errors import UsageError
-from hpcai.optim.optimizers import OPTIMIZERS
-from hpcai.strategies import named as strategies
-from hpcai.train.options import compatibility, inherited, own_name, readers
-from hpcai.train.options.options import FINE_TUNING, OWN_LR, RENAMED, SMALL_TABLE, Options, flag
+from hpcai.train.options import defaults, readers
+from hpcai.train.options.options import RENAMED, Options, flag
 from hpcai.train.options.readers import Reader
 
 
 def parse(arguments: Sequence[str]) -> Options:
     """Return the checked options from flags, variables and files, with the defaults that depend on other options filled in.
 
+    Where these defaults depend on files, the result is a `PendingOptions`, which the start of a run completes.
     Raises: UsageError, one line. `--help`, `--help-all` and `--print_config` print and raise SystemExit(0).
     """
     values, print_only = collect(Options, arguments, _variables())
@@ -37,13 +37,13 @@ def parse(arguments: Sequence[str]) -> Options:
     if print_only:
         print("\n".join(f"{name}: {json.dumps(value)}" for name, value in dataclasses.asdict(options).items()))
         raise SystemExit(0)
-    return _with_defaults(options, values)
+    return defaults.filled_or_pending(options, values)
 
 
 def from_values(values: dict[str, Any]) -> Options:
     """Return options from Python values, checked and filled in as in `parse`. None means not given. Raises: UsageError."""
     given = from_python(Options, values)
-    return _with_defaults(Options(**given), given)
+    return defaults.filled_or_pending(Options(**given), given)
 
 
 def only_prints(arguments: Sequence[str]) -> bool:
@@ -62,51 +62,6 @@ def _variables() -> dict[str, str]:
     ]
     names += [name for name in RENAMED if name.upper() not in environment.VARIABLES]
     return {name: os.environ[variable(name)] for name in names if variable(name) in os.environ}
-
-
-def _with_defaults(options: Options, given: Collection[str]) -> Options:
-    """Fill in the defaults that depend on other options, and check the combination. given: the options that the user gave."""
-    is_short = "context" in (options.auto_options or ()) or (options.auto_options is None and "context" not in given)
-    longest = FINE_TUNING["context"] if is_short and compatibility.fine_tunes(options) else None
-    options = inherited.with_shape_of_weights(options, given, longest)
-    if spec := sources.with_kind(options.data):
-        options = dataclasses.replace(options, data=options.data if own_name.is_own(options.data) else spec)
-    model = options.model or {"text": "gpt", "sparse": "logistic"}.get(sources.form_of(options.data) or "", "mlp")
-    computed = {
-        "model": model,
-        "auto_options": _auto_options(options, model, given),
-        "epochs": 20 if options.steps is None else None,
-        "lr": _default_lr(options.optimizer),
-        "redundancy": int(options.elastic != "never" and strategies.shards(options)),
-        "pipeline_chunks": 2 if options.pipeline_schedule == "interleaved" else 1,
-        "run_dir": f"runs/{own_name.short_name(options.data)}-{own_name.short_name(model)}",
-    }
-    missing: dict[str, Any] = {name: default for name, default in computed.items() if getattr(options, name) is None}
-    filled = dataclasses.replace(options, **missing)
-    compatibility.check(filled)
-    return filled
-
-
-def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple[str, ...]:
-    """Return the options that get other defaults if the data turn out to be a small table, or for fine-tuning."""
-    if compatibility.fine_tunes(options):
-        fixed = {*given, *["epochs"] * ("steps" in given), *["lr"] * (options.optimizer not in ("adam", "adamw"))}
-        if options.strategy != "sync" or options.private or options.compress == "reproducible":
-            fixed |= {"clip_norm", "micro_batches"}
-        return tuple(name for name in FINE_TUNING if name not in fixed)
-    if model not in ("mlp", "softmax") or not (sources.form_of(options.data) == "table" or own_name.is_own(options.data)):
-        return ()
-    fixed = set(given) if model == "mlp" else {*given, "hidden"}
-    if fixed & {"epochs", "steps", "patience"}:  # the user decides when the run ends
-        fixed |= {"validation", "patience", "epochs", "weight_decay"}
-    if options.optimizer != "adam" or options.loss_reduction != "mean":
-        fixed.add("weight_decay")
-    return tuple(name for name in SMALL_TABLE if name not in fixed)
-
-
-def _default_lr(optimizer: str) -> float:
-    row = OPTIMIZERS.get(optimizer)
-    return OWN_LR if row is None else float(row.options["lr"])
 
 
 def collect(kind: type, arguments: Sequence[str], variables: Mapping[str, str]) -> tuple[dict[str, Any], bool]:

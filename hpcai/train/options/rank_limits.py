@@ -44,7 +44,7 @@ LIMITS = (
     ),
     RankLimit(
         "--strategy ps",
-        strategies.has_servers,
+        lambda options: strategies.has_servers(options.strategy),
         max_ranks=1024,
         reason="a server answers every worker in each step",
         advice="take --strategy sync or local:8",

@@ -116,7 +116,7 @@ def at_start(
         *_unused_patterns(options, arrays),
         *_surprises(options, samples, per_epoch, total, validates),
         *_limits_of_robust(options),
-        strategies.remark(options, axes.dp),
+        strategies.remark(options.strategy, axes.dp, options.servers, options.elastic != "never", options.seed),
     ]
     return [line for line in lines if line]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
@@ -12,11 +13,12 @@ from hpcai.core.xp import DTYPES
 from hpcai.data.dataset import Dataset, take
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import per_sample
+from hpcai.nn.models import Model
 from hpcai.run.run import Run
-from hpcai.train.builders import parts
 from hpcai.train.checkpoints import resume
+from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.history import Progress
-from hpcai.train.options.options import Options
+from hpcai.train.options.record import OptionsRecord
 from hpcai.train.private import accounting, ledger
 from hpcai.train.private.step import Mechanism, private_step
 from hpcai.train.replica import Replica
@@ -25,45 +27,48 @@ from hpcai.train.training import Training
 DEFAULT_CLIP = 1.0
 
 
-def require(options: Options, dataset: Dataset) -> None:
+def require(settings: Mapping[str, float], dataset: Dataset, model: Model, dtype: str) -> None:
     """Raise UsageError if this model or this delta cannot be private with these data. Runs before any file is written."""
     accounting.require_library()
-    delta, samples = dict(options.private or ())["delta"], dataset.train_samples
+    delta = settings["delta"]
+    samples = dataset.train_samples
     if delta * samples >= 1:
         raise UsageError(
             f"--private: expected a delta below 1 / {counted(samples, 'training sample')}, got {delta:g}, with which a run could "
             f"publish whole samples; take delta={10.0 ** -(len(str(samples)) + 1):g}"
         )
-    rows = np.empty((0 if dataset.context else 1, dataset.x_test.shape[-1]), DTYPES[options.dtype])
-    per_sample.require(parts.build_model(options, dataset), *take(dataset, np.zeros(1, np.int64), rows, train=False), rows.dtype)
+    rows = np.empty((0 if dataset.context else 1, dataset.x_test.shape[-1]), DTYPES[dtype])
+    per_sample.require(model, *take(dataset, np.zeros(1, np.int64), rows, train=False), rows.dtype)
 
 
-def start(options: Options, dataset: Dataset, replica: Replica, run: Run) -> Progress:
+def start(
+    settings: Mapping[str, float], rate: float, total: int, origins: Origins, record: OptionsRecord, replica: Replica, run: Run
+) -> Progress:
     """Return the progress as `resume.start` does, with a ledger of all earlier steps and the noise of this start. Collective.
 
+    rate: the fraction of the samples in a batch. total: the steps of the whole run.
     Raises: UsageError if the budget is spent; CheckpointError if the spent budget is unknown. Both before any file is moved.
     """
-    folder = Path(options.run_dir or "runs")
-    resumed = resume.restored(options, replica, run.resume)
+    folder = Path(origins.folder.run_dir)
+    resumed = resume.restored(origins, record, replica, run.resume)
 
     def opened() -> ledger.Ledger:
-        earlier = _fresh_starts(options, folder) if resumed is None else _resumed_starts(resumed, folder)
-        rate = min(1.0, options.batch / dataset.train_samples)
+        earlier = _fresh_starts(origins, folder) if resumed is None else _resumed_starts(resumed, folder)
         step = 0 if resumed is None else resumed.step
-        return ledger.opened(earlier, dict(options.private or ()), rate, step, parts.total_steps(options, dataset))
+        return ledger.opened(earlier, dict(settings), rate, step, total)
 
     book = run.comm.on_root(opened)
-    progress = resumed or resume.start_afresh(options, replica)
+    progress = resumed or resume.start_afresh(origins, replica, is_private=True)
     progress.privacy = book
     return progress
 
 
-def _fresh_starts(options: Options, folder: Path) -> list[ledger.Start]:
+def _fresh_starts(origins: Origins, folder: Path) -> list[ledger.Start]:
     """Return the starts that made --weights, which may have seen the same samples, and with --resume those of this run that
     ended before its first checkpoint.
     """
-    of_weights = privacy.spent(finding.newest(options.weights)) if options.weights else []
-    in_folder = [] if options.resume == "never" else ledger.read(folder / ledger.FILE)
+    of_weights = privacy.spent(finding.newest(origins.weights)) if origins.weights else []
+    in_folder = [] if origins.folder.resume == "never" else ledger.read(folder / ledger.FILE)
     return ledger.merged(of_weights, in_folder)
 
 
@@ -80,7 +85,7 @@ def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
     return ledger.merged(saved, listed)
 
 
-def announce(training: Training) -> None:
+def announce(training: Training, has_weights: bool) -> None:
     """Print the guarantee that the run will have at its end, and what the guarantee leaves out. On rank 0."""
     book, step, dataset = training.progress.privacy, training.progress.step, training.dataset
     assert book is not None
@@ -94,7 +99,7 @@ def announce(training: Training) -> None:
     training.reporter.say(
         f"hpcai: private: noise multiplier {current['noise_multiplier']:g} gives each of {dataset.train_samples:,} {unit} "
         f"epsilon {epsilon:g} at delta {book['delta']:g}. Not protected: {public}"
-        f"{', and the data from which --weights learnt' if training.options.weights else ''}"
+        f"{', and the data from which --weights learnt' if has_weights else ''}"
     )
     if last < training.total:
         training.reporter.advise(f"private: steps that were lost count too, so the budget ends the run after step {last:,}")
@@ -120,12 +125,11 @@ def make_step(training: Training) -> None:
     current = book["starts"][-1]
     if current["steps"] >= training.reserved_steps:
         _write(training, ledger.reservation(book, training.total))
-    clip, batch = (
-        dict(training.options.private or ()).get("clip", DEFAULT_CLIP),
-        min(training.options.batch, training.dataset.train_samples),
-    )
+    assert training.privacy is not None
+    clip = training.privacy.get("clip", DEFAULT_CLIP)
+    batch = min(training.batching.size, training.dataset.train_samples)
     mechanism = Mechanism(current["sample_rate"], current["noise_multiplier"], clip, batch)
-    if training.options.elastic != "never":
+    if training.failures.is_elastic:
         replica.undo.save(step, replica.persistent())
     with training.reporter.waiting.timing_step():
         report = private_step(replica, training.dataset, mechanism, step, training.schedule(step))

@@ -21,25 +21,25 @@ from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import encoded
 from hpcai.errors import DataError, UsageError
 from hpcai.train.builders import user_objects
+from hpcai.train.groups import DataSettings
 from hpcai.train.options import own_name
-from hpcai.train.options.options import Options
 
 _WHOLE_WORDS = re.compile(r"\S*(\s.*\S)\s+\S*", re.DOTALL)
 """Its group is a piece of text without the first and the last word, which may be cut."""
 
 
-def load(options: Options, data_options: DataOptions) -> Dataset:
-    """Return the data set that the options name. Raises: UsageError for data that cannot be private; DataError."""
-    folder = Path(options.data_dir) if options.data_dir else None
-    if own_name.is_own(options.data):
-        dataset = _of_arrays(own_name.short_name(options.data), _own_arrays(options.data), options, data_options)
-    elif options.data.startswith("npz:"):
-        named = npz.read(sources.files(options.data, folder)[0])
-        dataset = _of_arrays(options.data, _split_arrays(options.data, named), options, data_options)
+def load(settings: DataSettings, data_options: DataOptions) -> Dataset:
+    """Return the data set. Raises: UsageError for data that cannot be private; DataError."""
+    folder = Path(settings.folder) if settings.folder else None
+    if own_name.is_own(settings.source):
+        dataset = _of_arrays(own_name.short_name(settings.source), _own_arrays(settings.source), settings, data_options)
+    elif settings.source.startswith("npz:"):
+        named = npz.read(sources.files(settings.source, folder)[0])
+        dataset = _of_arrays(settings.source, _split_arrays(settings.source, named), settings, data_options)
     else:  # the form of the other sources that --private allows is fixed
-        dataset = sources.load_dataset(options.data, folder, data_options)
+        dataset = sources.load_dataset(settings.source, folder, data_options)
     if dataset.context and data_options.tokens is not text.BYTES:
-        content = text.content(sources.files(options.data, folder)[0])
+        content = text.content(sources.files(settings.source, folder)[0])
         dataset = _with_separate_windows(dataset, content, data_options.tokens)
     counts = {"training samples": dataset.train_samples, "test samples": dataset.test_samples, "classes": dataset.classes}
     return dataset._replace(contents=counts)
@@ -108,7 +108,7 @@ def _is_cut_from(x: Array, x_test: Array) -> bool:
     return np.shares_memory(x, x_test) or any(np.array_equal(end, x_test) for end in (x[: len(x_test)], x[-len(x_test) :]))
 
 
-def _of_arrays(name: str, parts: dict[str, Any], options: Options, data_options: DataOptions) -> Dataset:
+def _of_arrays(name: str, parts: dict[str, Any], settings: DataSettings, data_options: DataOptions) -> Dataset:
     """Return the data set that has the test samples' encoding."""
     columns = arrays.column_names(parts["x_test"])
     x, y = arrays.as_array(name, "x", parts["x_train"], columns or ()), arrays.as_array(name, "y", parts["y_train"])
@@ -120,10 +120,12 @@ def _of_arrays(name: str, parts: dict[str, Any], options: Options, data_options:
     arrays.require_like_training(name, {"x_train": x, "y_train": y} | tests, "test")
     if _is_cut_from(x, tests["x_test"]):
         raise UsageError(f"--private: expected public test samples, but x_test of {name} has training samples; give others")
-    public = arrays.from_arrays(parts["x_test"], parts["y_test"], parts["x_test"], parts["y_test"], task=options.task, name=name)
+    public = arrays.from_arrays(
+        parts["x_test"], parts["y_test"], parts["x_test"], parts["y_test"], task=settings.reading.task, name=name
+    )
     if data_options.like is not None:
         public = arrays.standardized(public, data_options.like["scales"]) if "scales" in data_options.like else public
-    elif not own_name.is_own(options.model or ""):
+    elif not settings.for_own_model:
         public = arrays.standardized(public)
     assert public.encoding is not None
     try:

@@ -6,7 +6,6 @@ A rehearsal does not write, lock or change any part of a run.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import statistics
 from collections.abc import Iterator
 from itertools import islice
@@ -27,18 +26,18 @@ from hpcai.nn import models
 from hpcai.nn.models import Model
 from hpcai.nn.shapes import forward_with_zeros
 from hpcai.ops.gpu import device
-from hpcai.parallel.mesh import sizes
-from hpcai.strategies import named as strategies
 from hpcai.strategies.sharded import memory_bytes
-from hpcai.train.builders import class_weights, parts
 from hpcai.train.builders import device as placement
-from hpcai.train.checkpoints import initial_weights, places, resume
-from hpcai.train.options import remarks
+from hpcai.train.builders import parts
+from hpcai.train.checkpoints import initial_weights, resume
+from hpcai.train.groups import Batching
 from hpcai.train.options.options import Options
+from hpcai.train.plan import TrainingPlan
+from hpcai.train.planning import files, from_options, resolve
 from hpcai.train.rehearsal import lr_finder
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.reporting import outputs
-from hpcai.train.setup import auto_compress, data, kept_zeros, memory_check
+from hpcai.train.setup import memory_check
 from hpcai.train.step import train_step
 from hpcai.train.training import batch_of, sample_buffer
 
@@ -51,80 +50,81 @@ MAX_LISTED_LAYERS = 60
 
 def run(options: Options, comm: Communicator) -> None:
     """Carry out --dry-run or --find-lr, on all ranks. Collective. Raises: UsageError, DataError, CheckpointError."""
+    options = files.complete_on_root(options, comm)
     try:
         _rehearse(options, comm)
     except MemoryError as error:
-        raise memory_check.out_of_memory(options, 0, error) from None
+        raise memory_check.out_of_memory(from_options.model(options), 0, error) from None
 
 
 def _rehearse(options: Options, comm: Communicator) -> None:
-    options = placement.resolve(options, comm)
-    options, dataset = data.load_checked(options, comm, comm.size)
-    dataset = class_weights.resolve(options, dataset, comm)
-    comm.on_root(lambda: places.require_checkpoint(options))
-    if options.find_lr:
-        comm.on_root(lambda: outputs.require_writable(options))
-    options = kept_zeros.resolve(options, comm)
+    plan, dataset = resolve.draft(options, comm, comm.size)
+    origins = plan.origins
+    finds_lr = plan.outputs.of_range_test
+    comm.on_root(origins.folder.require_checkpoint)
+    if finds_lr:
+        comm.on_root(lambda: outputs.require_writable(plan.outputs, origins))
+    plan = resolve.with_kept_zeros(plan, dataset, comm)
     layers, activation_bytes = list[LayerSummary](), 0
-    if options.find_lr:
-        memory_check.require(options, dataset, comm)
+    if finds_lr:
+        memory_check.require(plan, dataset, comm)
     else:
-        layers, activation_bytes = _layers_if_memory_suffices(options, dataset, comm)
-    options = auto_compress.resolve(options, dataset, comm)
-    # Ranks that do not wait for each other have no common step time, so a rehearsal makes synchronous steps.
-    options = dataclasses.replace(options, strategy=strategies.synchronous_equivalent(options), pulls="exact")
-    replica = new_replica(options, dataset, comm, resume.cut(options, comm), bucket_bytes=resume.bucket_bytes(options, comm))
-    if options.find_lr:
-        if options.weights:
-            initial_weights.initialize(options, replica, comm)
-        lr_finder.report(options, _range_test(options, dataset, replica), comm)
+        layers, activation_bytes = _layers_if_memory_suffices(plan, dataset, comm)
+    plan = resolve.with_synchronous_steps(resolve.with_codec(plan, dataset, comm), dataset)
+    cut = resume.cut(origins, plan.parallelism, comm)
+    replica = new_replica(plan, dataset, comm, cut, bucket_bytes=resume.bucket_bytes(origins, comm))
+    if finds_lr:
+        if origins.weights:
+            initial_weights.initialize(origins.weights, replica, comm)
+        tried = _range_test(plan.batching, dataset, replica)
+        lr_finder.report(tried, plan.optimizer.name, plan.batching.size, plan.outputs, comm)
     else:
-        _describe(options, dataset, replica, comm, layers, activation_bytes)
+        _describe(plan, dataset, replica, comm, layers, activation_bytes)
 
 
-def _layers_if_memory_suffices(options: Options, dataset: Dataset, comm: Communicator) -> tuple[list[LayerSummary], int]:
+def _layers_if_memory_suffices(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> tuple[list[LayerSummary], int]:
     """Return the model's layers and the estimated bytes of a rank's activations. Allocates no replica. Collective.
 
     Raises: UsageError, on all ranks, if the predicted memory exceeds the free memory. Rank 0 prints the prediction first.
     """
-    need = memory_check.predict(options, dataset, comm)
-    problem = memory_check.shortage(options, need, comm)
+    need = memory_check.predict(plan, dataset, comm)
+    problem = memory_check.shortage(plan, need, comm)
     if not problem:  # listing the layers allocates one layer's parameters, so it waits until they are known to fit
-        layers = comm.on_root(lambda: layer_summaries(parts.build_model(options, dataset), dataset))
-        activation_bytes = estimate_activation_bytes(options, dataset, layers, comm.size)
+        layers = comm.on_root(lambda: layer_summaries(parts.build_model(plan.model, dataset), dataset))
+        activation_bytes = estimate_activation_bytes(plan, dataset, layers)
         need = need._replace(by_use=need.by_use | {memory_check.ACTIVATIONS: activation_bytes})
-        problem = memory_check.shortage(options, need, comm)
+        problem = memory_check.shortage(plan, need, comm)
         if not problem:
             return layers, activation_bytes
-    comm.on_root(lambda: _print_prediction(options, need))
+    comm.on_root(lambda: _print_prediction(plan.model.name, plan.compute.dtype, need))
     raise UsageError(problem)
 
 
-def estimate_activation_bytes(options: Options, dataset: Dataset, layers: list[LayerSummary], ranks: int) -> int:
+def estimate_activation_bytes(plan: TrainingPlan, dataset: Dataset, layers: list[LayerSummary]) -> int:
     """Return an estimate of the activations that a rank holds at once. It errs on the low side, since it can refuse a run."""
-    axes = sizes(options.mesh, ranks)
-    samples = -(-min(options.batch, dataset.train_samples) // (axes.dp * options.micro_batches))
-    if options.compress == "reproducible":
-        samples = min(samples, options.fixed_micro_batch)
+    axes = plan.parallelism.axes
+    samples = -(-min(plan.batching.size, dataset.train_samples) // (axes.dp * plan.parallelism.micro_batches))
+    if plan.compression.fixed_micro_batch:
+        samples = min(samples, plan.compression.fixed_micro_batch)
     outputs = [layer.elements for layer in layers]
-    elements = max(outputs) if options.recompute else sum(outputs) // axes.pp
-    return samples * elements * (8 if options.dtype == "f64" else 4) // axes.tp
+    elements = max(outputs) if plan.parallelism.recompute else sum(outputs) // axes.pp
+    return samples * elements * plan.compute.summed.itemsize // axes.tp
 
 
-def _steps(options: Options, dataset: Dataset, replica: Replica) -> Iterator[tuple[Array, Array, int, int]]:
+def _steps(batching: Batching, dataset: Dataset, replica: Replica) -> Iterator[tuple[Array, Array, int, int]]:
     """Yield the inputs of each step, without end: x, target, samples of the global batch, and the step's number."""
-    samples = min(options.batch, dataset.train_samples)
+    samples = min(batching.size, dataset.train_samples)
     dataset = placement.to_device(dataset, namespace(replica.params))
     rows, step = sample_buffer(dataset, samples, replica), 0
     while True:
-        yield *batch_of(dataset, options, replica, step, rows), step
+        yield *batch_of(dataset, batching, replica, step, rows), step
         step += 1
 
 
-def _range_test(options: Options, dataset: Dataset, replica: Replica) -> list[lr_finder.RateTrial]:
+def _range_test(batching: Batching, dataset: Dataset, replica: Replica) -> list[lr_finder.RateTrial]:
     """Train fresh parameters while the learning rate grows; return the loss at each rate. Collective."""
     finder = lr_finder.RangeTest()
-    for x, target, count, step in _steps(options, dataset, replica):
+    for x, target, count, step in _steps(batching, dataset, replica):
         with contextlib.suppress(NonFiniteError):
             report = train_step(replica, x, target, count, step, finder.lr)
             if finder.record(report.loss_sum / report.targets):
@@ -134,18 +134,19 @@ def _range_test(options: Options, dataset: Dataset, replica: Replica) -> list[lr
 
 
 def _describe(
-    options: Options, dataset: Dataset, replica: Replica, comm: Communicator, layers: list[LayerSummary], activation_bytes: int
+    plan: TrainingPlan, dataset: Dataset, replica: Replica, comm: Communicator, layers: list[LayerSummary], activation_bytes: int
 ) -> None:
     """Print what would be trained, then time some steps. Collective. Raises: the errors of a run before its first step."""
-    progress = resume.restored(options, replica)
+    progress = resume.restored(plan.origins, plan.record, replica)
     if progress is None:
-        comm.on_root(places.folder_of(options).require_free)
+        comm.on_root(plan.origins.folder.require_free)
         replica.strategy.restored(replica.state)
-    done, total = 0 if progress is None else progress.step, parts.total_steps(options, dataset)
+    done = 0 if progress is None else progress.step
+    total = plan.total_steps
     by_use = comm.allreduce_object(persistent_bytes(replica), _larger_by_use)
     by_use[memory_check.ACTIVATIONS] = activation_bytes
-    comm.on_root(lambda: _print_plan(options, dataset, replica, layers, by_use, done, total))
-    times = [_step_seconds(replica, *inputs) for inputs in islice(_steps(options, dataset, replica), TIMED_STEPS)]
+    comm.on_root(lambda: _print_plan(plan, dataset, replica, layers, by_use, done, total))
+    times = [_step_seconds(replica, *inputs) for inputs in islice(_steps(plan.batching, dataset, replica), TIMED_STEPS)]
     with replica.agreed():  # waits for exchanges that are still under way
         step_s = float(comm.allreduce(np.array([statistics.median(times[1:])]), "max")[0])
         comm.on_root(lambda: _print_time(step_s, max(0, total - done)))
@@ -168,7 +169,7 @@ def persistent_bytes(replica: Replica) -> dict[str, int]:
 
 
 def _print_plan(
-    options: Options,
+    plan: TrainingPlan,
     dataset: Dataset,
     replica: Replica,
     layers: list[LayerSummary],
@@ -177,21 +178,20 @@ def _print_plan(
     total: int,
 ) -> None:
     """Print the remarks on options, the layers, the memory and other facts, and the number of steps. On rank 0."""
-    per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
+    per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
     arrays = [slot.name for slot in replica.whole.layout.slots]
-    for remark in remarks.at_start(
-        options, replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays
-    ):
+    for remark in plan.record.remarks(replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays):
         log.notice(remark)
     print("\n".join(_table(layers)))
-    for name, text in _facts(options, dataset, replica, by_use):
+    for name, text in _facts(plan, dataset, replica, by_use):
         _print_fact(name, text)
-    resumed = f", {done:,} of them done, by {options.resume if options.resume != 'auto' else options.run_dir}" if done else ""
+    folder = plan.origins.folder
+    resumed = f", {done:,} of them done, by {folder.resume if folder.resume != 'auto' else folder.run_dir}" if done else ""
     _print_fact("steps", f"{total:,} ({per_epoch:,} an epoch{resumed})")
 
 
-def _print_prediction(options: Options, need: memory_check.MemoryNeed) -> None:
-    _print_fact("model", f"{options.model}, {need.elements:,} parameters, {options.dtype}")
+def _print_prediction(model: str, dtype: str, need: memory_check.MemoryNeed) -> None:
+    _print_fact("model", f"{model}, {need.elements:,} parameters, {dtype}")
     _print_fact("memory of a rank", _memory_text(need.by_use))
     print("no step was made: this is more than the free memory", flush=True)
 
@@ -260,11 +260,11 @@ def _table(layers: list[LayerSummary]) -> list[str]:
     return [f"  {a:<{widths[0]}}  {b:<{widths[1]}}  {c:>{widths[2]}}" for a, b, c in rows]
 
 
-def _facts(options: Options, dataset: Dataset, replica: Replica, by_use: dict[str, int]) -> Iterator[tuple[str, str]]:
+def _facts(plan: TrainingPlan, dataset: Dataset, replica: Replica, by_use: dict[str, int]) -> Iterator[tuple[str, str]]:
     """Yield the names and texts of the facts about model, data and ranks."""
     whole = sum(int(np.prod(p.whole or p.shape)) for p in models.parameters(replica.whole).values())
     frozen = "" if replica.base is None else f" in adapters and {replica.base.elements:,} frozen ones"
-    yield "model", f"{replica.whole.name}, {whole:,} parameters{frozen}, {options.dtype}"
+    yield "model", f"{replica.whole.name}, {whole:,} parameters{frozen}, {plan.compute.dtype}"
     yield "memory of a rank", _memory_text(by_use)
     classes = f", {counted(dataset.classes, 'class', 'classes')}" if dataset.classes else ""
     held = f", {dataset.validating.test_samples:,} for validation" if dataset.validates else ""
@@ -275,25 +275,25 @@ def _facts(options: Options, dataset: Dataset, replica: Replica, by_use: dict[st
     yield "ranks", f"{replica.mesh.world.size} ({axes}; {replica.mesh.world.transport.describe()})"
     if device_words := device.describe(namespace(replica.params)):
         yield "device", device_words
-    yield "gradients", _gradient_exchange(options, replica)
+    yield "gradients", _gradient_exchange(plan.strategy.name, plan.compression.codec, replica)
 
 
-def _gradient_exchange(options: Options, replica: Replica) -> str:
+def _gradient_exchange(strategy: str, codec: str, replica: Replica) -> str:
     """Describe how the gradients of data-parallel ranks are combined."""
     dp = replica.mesh.dp
     if dp.size == 1:
         return "not sent: there is one data-parallel rank"
     if not replica.role.lockstep:
         size = f"{replica.params.nbytes / 2**20:,.1f} MiB"
-        return f"not sent: with --strategy {options.strategy} replicas exchange {size} of parameters"
-    shards = f", --zero {options.zero}" if options.zero else ""
-    if options.zero > 1:
+        return f"not sent: with --strategy {strategy} replicas exchange {size} of parameters"
+    shards = f", --zero {replica.zero}" if replica.zero else ""
+    if replica.zero > 1:
         return f"reduce-scatter while backward computes them{shards}"
     if replica.role.servers:
-        coded = f", --compress {options.compress}" if options.compress != "none" else ""
+        coded = f", --compress {codec}" if codec != "none" else ""
         return f"pushed to {counted(replica.role.servers, 'server')}, {replica.buffers.grads.nbytes / 2**20:,.1f} MiB{coded}"
-    how = f"--compress {options.compress}" if options.compress != "none" else "reduce-scatter" if options.zero else "all-reduce"
-    where = "through shared memory" if dp.shares_memory and options.allreduce_algorithm in ("auto", "node") else "by messages"
+    how = f"--compress {codec}" if codec != "none" else "reduce-scatter" if replica.zero else "all-reduce"
+    where = "through shared memory" if dp.shares_memory and replica.algorithm in ("auto", "node") else "by messages"
     overlapped = ", during backward" if isinstance(replica.carrier, Background) and replica.mesh.only_dp else ""
     size = f"{replica.buffers.grads.nbytes / 2**20:,.1f} MiB"
     return f"{how} {where}, {size} in {counted(len(replica.buckets), 'bucket')}{overlapped}{shards}"

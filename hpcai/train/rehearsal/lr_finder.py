@@ -6,7 +6,6 @@ Source: Smith, arXiv:1506.01186; smoothing, end and suggestion as in fastai and 
 from __future__ import annotations
 
 import math
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -14,7 +13,7 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core import strict_json
 from hpcai.errors import UsageError
-from hpcai.train.options.options import Options
+from hpcai.train.groups import Outputs
 from hpcai.train.reporting import curve
 
 LOWEST, HIGHEST, STEPS = 1e-7, 10.0, 120
@@ -83,13 +82,14 @@ def suggested(tried: list[RateTrial]) -> float | None:
     return tried[SKIPPED + int(slopes.argmin())].lr if len(slopes) and slopes.min() < 0 else None
 
 
-def report(options: Options, tried: list[RateTrial], comm: Communicator) -> None:
+def report(tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs, comm: Communicator) -> None:
     """Print the rates and the suggestion. Write find-lr.json, and with --plot find-lr.png. Collective."""
-    comm.on_root(lambda: _report(options, tried))
+    comm.on_root(lambda: _report(tried, optimizer, batch, outputs))
 
 
-def _report(options: Options, tried: list[RateTrial]) -> None:
-    rate, folder = suggested(tried), Path(options.run_dir or "runs")
+def _report(tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs) -> None:
+    rate = suggested(tried)
+    folder = outputs.folder
     if not tried:
         raise UsageError(f"the loss is not finite even at --lr {LOWEST:g}; check the data, or begin with other parameters")
     print(f"  {'lr':>9}  {'loss':>10}  smoothed")
@@ -98,16 +98,16 @@ def _report(options: Options, tried: list[RateTrial]) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     record = {
         "suggestion": rate,
-        "optimizer": options.optimizer,
-        "batch": options.batch,
+        "optimizer": optimizer,
+        "batch": batch,
         "tried": [trial._asdict() for trial in tried],
     }
     (folder / "find-lr.json").write_text(strict_json.dumps(record, indent=1) + "\n", encoding="utf-8")
     written = [folder / "find-lr.json"]
-    if options.plot:
+    if outputs.plot:
         written.append(folder / "find-lr.png")
         rates, losses, smoothed = (list(column) for column in zip(*tried, strict=True))
-        title = f"{options.optimizer}, batch {options.batch}"
+        title = f"{optimizer}, batch {batch}"
         curve.range_test(rates, losses, smoothed, rate, folder / "find-lr.png", title)
     verdict = "no suggestion: the loss does not fall at any rate" if rate is None else f"suggestion: --lr {rate:.2g}"
     print(f"{verdict}   (written: {', '.join(map(str, written))})", flush=True)

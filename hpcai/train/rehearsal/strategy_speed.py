@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
@@ -16,7 +15,8 @@ from hpcai.reduce.advice import Prediction, best, measure_seconds
 from hpcai.run import signals
 from hpcai.strategies.decentralised.gossip import mix_into, peers
 from hpcai.strategies.decentralised.topology import TOPOLOGIES
-from hpcai.train.options.options import Options
+from hpcai.train.groups import StrategySettings
+from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import new_replica
 from hpcai.train.setup import auto_compress, memory_check
 
@@ -46,25 +46,25 @@ class StepTimes(NamedTuple):
     votes: float = 0.0
 
 
-def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
+def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     """Return a Markdown table with a step's predicted time for each strategy, for `python -m hpcai.doctor --strategy`.
     Collective. Raises: UsageError for another dtype than f32, a mesh or ZeRO, and if memory is too small.
     """
-    options = dataclasses.replace(options, strategy="sync", compress="none")
-    auto_compress.require_plain(options)
-    memory_check.require(options, dataset, comm)
-    replica = new_replica(options, dataset, comm)
+    plan = plan._replace(strategy=StrategySettings("sync", {}))
+    auto_compress.require_plain(plan.compute.dtype, plan.parallelism)
+    memory_check.require(auto_compress.uncompressed(plan), dataset, comm)
+    replica = new_replica(auto_compress.uncompressed(plan), dataset, comm)
     by_rank = np.zeros(comm.size)
-    by_rank[comm.rank] = auto_compress.own_computing_s(replica, options, dataset, comm)
+    by_rank[comm.rank] = auto_compress.own_computing_s(replica, plan.batching.size, dataset, comm)
     computing = comm.allgather(by_rank).tolist()
-    reduced = auto_compress.predicted(options, replica, dataset, comm, auto_compress.CANDIDATES)
+    reduced = auto_compress.predicted(plan, replica, dataset, comm, auto_compress.CANDIDATES)
     params = replica.params.copy()  # not zeros, which the lossless codec would send in no time
-    neighbours = peers(TOPOLOGIES["exp"].round(comm.size, 0, options.seed), comm.rank)
-    agreed = measure_seconds(comm, partial(comm.allreduce, params, "mean", algorithm=options.allreduce_algorithm))
+    neighbours = peers(TOPOLOGIES["exp"].round(comm.size, 0, plan.batching.seed), comm.rank)
+    agreed = measure_seconds(comm, partial(comm.allreduce, params, "mean", algorithm=plan.reduction.algorithm))
     mixed = measure_seconds(comm, partial(mix_into, params, comm, neighbours))
     votes = measure_seconds(comm, partial(comm.allreduce, np.zeros(2 + signals.COUNT)))
     lines = [
-        f"{replica.model.name} on {dataset.name}, batch {options.batch} on {counted(comm.size, 'rank')}: "
+        f"{replica.model.name} on {dataset.name}, batch {plan.batching.size} on {counted(comm.size, 'rank')}: "
         f"{params.nbytes:,} bytes of parameters; a rank computes for {1e3 * min(computing):.2f} to {1e3 * max(computing):.2f} ms",
         *_rows(StepTimes(computing, reduced, agreed, mixed, votes)),
     ]

@@ -12,43 +12,44 @@ from hpcai.data.chat import ChatTemplate
 from hpcai.data.text import FILE
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import UsageError
-from hpcai.run.sinks import Monitoring
-from hpcai.train.options.options import Options
+from hpcai.train.checkpoints.origins import Origins
+from hpcai.train.groups import Outputs
 
 
-def metrics_path(options: Options) -> Path:
+def metrics_path(outputs: Outputs) -> Path:
     """Return the path of the metrics file."""
-    return Path(options.metrics_file) if options.metrics_file else Path(options.run_dir or "runs") / "metrics.jsonl"
+    given = outputs.monitoring.metrics_file
+    return Path(given) if given else outputs.folder / "metrics.jsonl"
 
 
-def files(options: Options) -> list[Path]:
-    """Return all files that a run with these options writes, except checkpoints."""
-    folder = Path(options.run_dir or "runs")
-    if options.find_lr:
-        return [folder / "find-lr.json", *[folder / "find-lr.png"] * options.plot]
-    trace_files = [Path(options.trace_file)] if options.trace_file else []
-    pictures = [folder / "loss.png", *(path.with_suffix(".png") for path in trace_files)] if options.plot else []
-    textfiles = [Path(options.metrics_textfile)] if options.metrics_textfile else []
-    return [folder / "summary.json", folder / "events.jsonl", metrics_path(options), *textfiles, *trace_files, *pictures]
+def files(outputs: Outputs) -> list[Path]:
+    """Return all files that a run writes, except checkpoints."""
+    folder = outputs.folder
+    if outputs.of_range_test:
+        return [folder / "find-lr.json", *[folder / "find-lr.png"] * outputs.plot]
+    trace_files = [outputs.trace_file] if outputs.trace_file else []
+    pictures = [folder / "loss.png", *(path.with_suffix(".png") for path in trace_files)] if outputs.plot else []
+    textfiles = [Path(outputs.monitoring.textfile)] if outputs.monitoring.textfile else []
+    return [folder / "summary.json", folder / "events.jsonl", metrics_path(outputs), *textfiles, *trace_files, *pictures]
 
 
-def tensorboard_folder(options: Options) -> Path:
+def tensorboard_folder(outputs: Outputs) -> Path:
     """Return the folder of TensorBoard's event files."""
-    return Path(options.run_dir or "runs") / "tensorboard"
+    return outputs.folder / "tensorboard"
 
 
-def require_packages(options: Options) -> None:
+def require_packages(outputs: Outputs) -> None:
     """Raise UsageError if a package that an option needs is not installed."""
-    Monitoring(options.metrics_file, options.metrics_textfile, options.metrics_port, options.tensorboard).require_packages()
+    outputs.monitoring.require_packages()
 
 
-def require_writable(options: Options) -> None:
+def require_writable(outputs: Outputs, origins: Origins) -> None:
     """Raise UsageError for a file that cannot be written, even if it is opened only at the run's end. Call it on rank 0."""
-    model = hub.folder_of(options.weights) if options.weights else None
-    for name, folder in (("--run-dir", options.run_dir), ("--checkpoint-dir", options.checkpoint_dir)):
+    model = hub.folder_of(origins.weights) if origins.weights else None
+    for name, folder in (("--run-dir", origins.folder.run_dir), ("--checkpoint-dir", origins.folder.checkpoint_dir)):
         if model and folder and Path(folder).resolve() == model.resolve():
             raise UsageError(f"{name} {folder} is the folder of --weights, whose files the run would replace; give another one")
-    paths = [Path(os.path.realpath(path)) for path in files(options)]
+    paths = [Path(os.path.realpath(path)) for path in files(outputs)]
     for i, path in enumerate(paths):
         if path in paths[:i]:
             raise UsageError(f"two of the run's files would be {path}; give --metrics-file and --trace-file different files")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import getpass
 import hashlib
@@ -16,7 +15,7 @@ from hpcai.core import strict_json
 from hpcai.core.version import __version__
 from hpcai.ops import native
 from hpcai.ops.gpu import device
-from hpcai.train.options.options import Options
+from hpcai.train.options.record import OptionsRecord
 
 PACKAGES = ("numpy", "mpi4py", "numba", "ml_dtypes", "threadpoolctl", "cupy", "torch")
 
@@ -25,11 +24,11 @@ GIT_S = 5.0
 
 
 @functools.lru_cache(maxsize=1)
-def for_options(options: Options) -> dict[str, Any]:
+def for_options(record: OptionsRecord) -> dict[str, Any]:
     """Return the provenance of a run with these options, as JSON. Only a run's first call takes time."""
-    option_values = json.loads(strict_json.dumps(dataclasses.asdict(options)))
+    option_values = json.loads(strict_json.dumps(record.by_name()))
     recorded = {"options": option_values} | surroundings()
-    if options.device == "cuda":
+    if option_values["device"] == "cuda":
         recorded["machine"] = recorded["machine"] | {"gpu": _gpu()}
     return recorded
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import json
 import platform
 import statistics
@@ -11,7 +10,6 @@ from collections import deque
 from collections.abc import Iterator
 from functools import partial
 from math import isfinite, log
-from pathlib import Path
 from time import perf_counter
 from typing import Any
 
@@ -33,10 +31,9 @@ from hpcai.run.step_log import read_summary, write_summary
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.strategies.strategy import StepReport, find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
-from hpcai.train.checkpoints import resume
+from hpcai.train.groups import Outputs, ReportSettings
 from hpcai.train.history import Progress
-from hpcai.train.options import remarks
-from hpcai.train.options.options import Options
+from hpcai.train.options.record import OptionsRecord
 from hpcai.train.private import accounting, ledger
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import curve, outputs, trace
@@ -53,12 +50,28 @@ class Reporter:
     """The reports of training, through the run's events. Every rank makes the same calls; only rank 0 prints and writes."""
 
     def __init__(
-        self, run: Run, options: Options, dataset: Dataset, replica: Replica, progress: Progress, total: int, per_epoch: int
+        self,
+        run: Run,
+        settings: ReportSettings,
+        files: Outputs,
+        record: OptionsRecord,
+        dataset: Dataset,
+        replica: Replica,
+        progress: Progress,
+        total: int,
+        per_epoch: int,
     ):
-        self.run, self.options, self.dataset, self.replica, self.progress = run, options, dataset, replica, progress
-        self.total, self.per_epoch = total, per_epoch
-        self.folder = Path(options.run_dir or "runs")
-        self.metrics_path = outputs.metrics_path(options)
+        self.run = run
+        self.settings = settings
+        self.files = files
+        self.record = record
+        self.dataset = dataset
+        self.replica = replica
+        self.progress = progress
+        self.total = total
+        self.per_epoch = per_epoch
+        self.folder = files.folder
+        self.metrics_path = outputs.metrics_path(files)
         self.first = progress.step
         self.started = self.epoch_started = perf_counter()
         self.reports: list[StepReport] = []
@@ -67,7 +80,7 @@ class Reporter:
         self.checked_steps = 0
         self.waiting, self.rank_stats = WaitTimer(run.comm, replica.role.servers), RankStats(replica, self.folder)
         self.has_warned = False
-        run.options = dataclasses.asdict(options)
+        run.options = record.by_name()
         run.new_line = partial(ProgressLine, total, per_epoch, unit=dataset.unit)
 
     @property
@@ -75,12 +88,15 @@ class Reporter:
         """The ranks that train."""
         return self.run.comm
 
-    def open(self) -> None:
-        """Open the run's events; print where the run begins and remarks on its options. On rank 0. Raises: OSError."""
-        self.run.open_events(resume.changed(self.options, self.progress.step))
+    def open(self, changes: str = "") -> None:
+        """Open the run's events; print where the run begins and remarks on its options. On rank 0. Raises: OSError.
+
+        changes: describes the options that differ from the resumed checkpoint's.
+        """
+        self.run.open_events(changes)
         axes, arrays = self.replica.mesh.sizes, [slot.name for slot in self.replica.whole.layout.slots]
-        for remark in remarks.at_start(
-            self.options, axes, self.dataset.train_samples, self.per_epoch, self.total, self.dataset.validates, arrays
+        for remark in self.record.remarks(
+            axes, self.dataset.train_samples, self.per_epoch, self.total, self.dataset.validates, arrays
         ):
             self.advise(remark)
 
@@ -149,7 +165,7 @@ class Reporter:
         if not self.has_warned:
             self.has_warned = True
             earlier = any(record["test_loss"] < (self.progress.initial_loss or 0) for record in self.progress.history)
-            advice = "take fewer --epochs, or --keep-best test_loss" if earlier else f"try --lr {(self.options.lr or 0) / 10:g}"
+            advice = "take fewer --epochs, or --keep-best test_loss" if earlier else f"try --lr {self.settings.lr / 10:g}"
             self.run.events.warn(
                 f"{name} is {loss:.4f}, above the test loss {self.progress.initial_loss:.4f} before the first "
                 f"step: training makes the model worse; {advice}"
@@ -160,7 +176,7 @@ class Reporter:
         return {
             "step": number,
             "epoch": (number - 1) // self.per_epoch + 1,
-            "loss": None if self.options.private else report.loss_sum / report.targets,
+            "loss": None if self.progress.privacy else report.loss_sum / report.targets,
             "lr": lr,
             "grad_norm": report.grad_norm if isfinite(report.grad_norm) else None,  # a step that f16 skipped
             "samples_per_s": report.targets / report.step_s,
@@ -181,9 +197,9 @@ class Reporter:
         score += f"   {extra}" if (extra := metrics.format_regression(record, self.dataset.target_name)) else ""
         seconds = perf_counter() - self.epoch_started
         first = (
-            f"epsilon {accounting.rounded_up(record['epsilon']):.3f}" if self.options.private else f"loss {record['loss']:.4f}"
+            f"epsilon {accounting.rounded_up(record['epsilon']):.3f}" if self.progress.privacy else f"loss {record['loss']:.4f}"
         )
-        if number == 1 or number % 20 == 0 or "epochs" not in (self.options.auto_options or ()):  # a small table takes hundreds
+        if number == 1 or number % 20 == 0 or self.settings.prints_each_epoch:
             self.say(f"epoch {number:>3}/{-(-self.total // self.per_epoch)}   {first}   {score}   {seconds:.1f} s")
         self.epoch_started = perf_counter()
         self._emit("epoch", record | {"epoch": number})
@@ -212,13 +228,13 @@ class Reporter:
         write_summary(path, summary)
         self._emit("end", summary)
         written = [path, self.metrics_path, self.folder / "checkpoints"]
-        if self.options.plot:
+        if self.files.plot:
             title = f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
             unit, target = curve.loss_unit(self.replica.whole.loss.name, self.dataset), self.dataset.target_name
             curve.plot(self.metrics_path, self.progress.history, self.folder / "loss.png", title, unit, target)
             written.append(self.folder / "loss.png")
-        if self.options.trace_file:
-            written += trace.write_outputs(Path(self.options.trace_file), timelines, self.replica, self.options)
+        if self.files.trace_file:
+            written += trace.write_outputs(self.files.trace_file, timelines, self.replica, self.files.plot)
             if not any(timelines.values()):
                 self.say("no step was made, so there is no trace")
         print(summaries.table(summary, written, self.dataset.target_name), flush=True)
@@ -237,7 +253,7 @@ class Reporter:
         last = self.progress.history[-1]
         summary = {
             "ranks": self.comm.size,
-            "seed": self.options.seed,
+            "seed": self.settings.seed,
             "versions": {"hpcai": __version__, "python": platform.python_version(), "numpy": np.__version__},
             "mpi": self.comm.transport.describe(),
             "mesh": self.replica.mesh.sizes._asdict(),
@@ -248,17 +264,17 @@ class Reporter:
             "epoch_test_accuracies": [record["test_accuracy"] for record in self.progress.history],
             "test_loss": last["test_loss"],
             "test_accuracy": last["test_accuracy"],
-            "constant_score": None if self.options.private else constant_score(self.dataset),
+            "constant_score": None if self.progress.privacy else constant_score(self.dataset),
             "unit": self.dataset.unit,
             "samples_per_s": self._samples_per_s(),
             "step_ms": 1e3 * self._median("step_s"),
             "comm_ms": 1e3 * self._median("comm_s"),
             "wall_s": perf_counter() - self.started,
-            "options": summaries.options_by_name(self.options),
+            "options": summaries.options_by_name(self.record),
             "format": journal.FORMAT,
         }
         samples = sum(report.targets for report in self.reports)
-        summary["energy"] = energy.with_rates(self.rank_stats.energy, len(self.reports), samples, self.options.carbon_intensity)
+        summary["energy"] = energy.with_rates(self.rank_stats.energy, len(self.reports), samples, self.settings.carbon_intensity)
         if self.progress.privacy is not None:
             summary["privacy"] = ledger.statement(self.progress.privacy)
         if self.replica.base is not None:
@@ -274,8 +290,8 @@ class Reporter:
         if self.dataset.context:
             summary["bits_per_byte"] = last["test_loss"] / log(2) / self.dataset.bytes_a_token
         if self.replica.mesh.pp.size > 1 and timelines[0]:
-            summary["bubble"], summary["bubble_in_theory"] = trace.bubbles(self.options, self.replica, timelines)
-        if self.options.guard:
+            summary["bubble"], summary["bubble_in_theory"] = trace.bubbles(self.replica, timelines)
+        if self.settings.is_guarded:
             summary["guard"] = {"checked_steps": self.checked_steps, "corruptions": self.corruptions}
         if self.run.recoveries:
             summary["recoveries"] = self.run.recoveries

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,8 @@ from hpcai.inference.metrics import MAX_SHOWN, format_amount, format_regression
 from hpcai.reduce.counting import Sent, node_bytes, sent_bytes
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
-from hpcai.train.options.options import RENAMED, Options
+from hpcai.train.options.options import RENAMED
+from hpcai.train.options.record import OptionsRecord
 from hpcai.train.private.accounting import rounded_up
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import stragglers
@@ -21,9 +21,9 @@ from hpcai.train.reporting import stragglers
 SHOWN_BUCKETS = 8
 
 
-def options_by_name(options: Options) -> dict[str, Any]:
+def options_by_name(record: OptionsRecord) -> dict[str, Any]:
     """Return the options by name, and also by their earlier names, which programs may still read."""
-    by_name = dataclasses.asdict(options)
+    by_name = record.by_name()
     return by_name | {earlier: by_name[name] for earlier, name in RENAMED.items()}
 
 

@@ -13,7 +13,6 @@ from hpcai.core import strict_json
 from hpcai.core.text import counted
 from hpcai.parallel import schedules
 from hpcai.parallel.schedules import TimedAction
-from hpcai.train.options.options import Options
 from hpcai.train.replica import Replica
 
 COLORS = {"F": "tab:blue", "B": "tab:green", "I": "tab:cyan", "W": "tab:olive"}
@@ -72,14 +71,14 @@ def write(path: Path, timelines: Timelines, replica: Replica) -> None:
     path.write_text(strict_json.dumps({"traceEvents": events, "displayTimeUnit": "ms"}) + "\n", encoding="utf-8")
 
 
-def write_outputs(path: Path, timelines: Timelines, replica: Replica, options: Options) -> list[Path]:
+def write_outputs(path: Path, timelines: Timelines, replica: Replica, plots: bool) -> list[Path]:
     """Write the trace file, and with --plot a PNG next to it. Return their paths; no paths if no step was made."""
     if not any(timelines.values()):
         return []
     write(path, timelines, replica)
-    if not options.plot:
+    if not plots:
         return [path]
-    title = f"{replica.model.name}, {options.pipeline_schedule}, one step"
+    title = f"{replica.model.name}, {replica.pipeline_schedule}, one step"
     if len(timelines) > MAX_PLOTTED_RANKS:
         title += f", the first {MAX_PLOTTED_RANKS} of {counted(len(timelines), 'rank')}"
     plot(path.with_suffix(".png"), list(timelines.values())[:MAX_PLOTTED_RANKS], title)
@@ -124,7 +123,7 @@ def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
     axes.invert_yaxis()
 
 
-def bubbles(options: Options, replica: Replica, timelines: Timelines) -> tuple[float, float]:
+def bubbles(replica: Replica, timelines: Timelines) -> tuple[float, float]:
     """Return the fraction of idle time in rank 0's pipeline: as measured, and in theory for the measured mean times."""
     pipeline = [works for rank, works in timelines.items() if _mesh_coordinates(replica, rank)[0] == (0, 0)]
     mean = {}
@@ -133,7 +132,7 @@ def bubbles(options: Options, replica: Replica, timelines: Timelines) -> tuple[f
         mean[kind] = fmean(times) if times else 0.0
     seconds = {"F": mean["F"], "I": mean["I"] + mean["B"] / 2, "W": mean["W"] + mean["B"] / 2}
     theory = schedules.bubble_in_theory(
-        options.pipeline_schedule, replica.mesh.pp.size, replica.micro_batches, seconds, replica.chunks
+        replica.pipeline_schedule, replica.mesh.pp.size, replica.micro_batches, seconds, replica.chunks
     )
     return schedules.bubble(pipeline), theory
 

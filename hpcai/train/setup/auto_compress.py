@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import statistics
 import sys
 from collections.abc import Sequence
@@ -24,10 +23,9 @@ from hpcai.reduce.combine import exact
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import find_state
 from hpcai.train.builders.parts import build_reducers
-from hpcai.train.checkpoints import resume
-from hpcai.train.options import compatibility
-from hpcai.train.options.options import Options
+from hpcai.train.groups import Parallelism
 from hpcai.train.options.own_name import is_own_codec
+from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.setup import memory_check
 from hpcai.train.step import cut_micro_batches
@@ -55,14 +53,12 @@ TABLE_CODECS = (
 )
 
 
-def resolve(options: Options, dataset: Dataset, comm: Communicator) -> Options:
-    """Return the options with "auto" replaced by a codec: the resumed run's codec, else the best prediction. Collective.
+def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
+    """Return the codec for --compress auto: the resumed run's, else the best prediction. Collective.
 
     Rank 0 prints the codec and the reason on stderr.
     """
-    if options.compress != "auto":
-        return options
-    resumed = comm.on_root(lambda: resume.compression(options))
+    resumed = comm.on_root(lambda: plan.origins.resumed_meta.get("compress"))
     if resumed is not None and is_own_codec(resumed):  # a checkpoint must not choose code to run
         raise UsageError(f"--compress auto: the resumed run had a codec of its own; give --compress {resumed}, or another codec")
     if resumed is not None:
@@ -70,49 +66,47 @@ def resolve(options: Options, dataset: Dataset, comm: Communicator) -> Options:
     elif comm.size == 1:
         reason, name = "there is only one rank", "none"
     else:
-        predictions = predicted(options, new_replica(_with_codec(options, "none"), dataset, comm), dataset, comm, CANDIDATES)
+        predictions = predicted(plan, new_replica(uncompressed(plan), dataset, comm), dataset, comm, CANDIDATES)
         best = advice.best(predictions)
         reason, name = "; ".join(f"{prediction.name} {1e3 * prediction.seconds:.2f} ms" for prediction in predictions), best.name
     if comm.rank == 0:
         print(f"--compress auto takes {name} ({reason})", file=sys.stderr)
-    chosen = _with_codec(options, name)
-    compatibility.check(chosen)
-    return chosen
+    return str(name)
 
 
-def predicted(options: Options, plain: Replica, dataset: Dataset, comm: Communicator, names: tuple[str, ...]) -> list[Prediction]:
+def predicted(
+    plan: TrainingPlan, plain: Replica, dataset: Dataset, comm: Communicator, names: tuple[str, ...]
+) -> list[Prediction]:
     """Predict, for each codec, how much longer the exchange of gradients makes a step. Collective; the same on all ranks.
 
     With overlap, the time that backward hides is subtracted, and measuring that time changes the replica's parameters.
     """
     largest = max(4 * (bucket.stop - bucket.start) for bucket in plain.buckets)
-    link = advice.measure_link(comm, largest, options.allreduce_algorithm)
-    options = dataclasses.replace(options, compress_warmup_steps=0)
+    link = advice.measure_link(comm, largest, plan.reduction.algorithm)
+    compression = plan.compression._replace(warmup_steps=0)
     sizes = [bucket.stop - bucket.start for bucket in plain.buckets]
-    uncompressed: Sequence[Any] = [exact()] * len(sizes)
+    exact_sums: Sequence[Any] = [exact()] * len(sizes)
     predictions = []
     for name in names:
-        reducers = build_reducers(_with_codec(options, name), plain.model, plain.buckets, comm.size)
-        predictions.append(
-            advice.predict(list(zip(sizes, reducers or uncompressed, strict=True)), comm, link)._replace(name=name)
-        )
+        reducers = build_reducers(compression.with_codec(name), plain.model, plain.buckets, comm.size)
+        predictions.append(advice.predict(list(zip(sizes, reducers or exact_sums, strict=True)), comm, link)._replace(name=name))
     if not isinstance(plain.carrier, Background) or len(sizes) == 1:
         return predictions
-    backward_s = BACKWARD_FRACTION * computing_s(plain, options, dataset, comm, steps=5)
+    backward_s = BACKWARD_FRACTION * computing_s(plain, plan.batching.size, dataset, comm, steps=5)
     return advice.with_overlap(predictions, advice.measure_overlap(comm, largest), backward_s)
 
 
-def computing_s(replica: Replica, options: Options, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:
+def computing_s(replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:
     """Return the largest `own_computing_s` of all ranks. Collective."""
-    return comm.allreduce_object(own_computing_s(replica, options, dataset, comm, steps), max)
+    return comm.allreduce_object(own_computing_s(replica, batch, dataset, comm, steps), max)
 
 
-def own_computing_s(replica: Replica, options: Options, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:
+def own_computing_s(replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12) -> float:
     """Return the median seconds of forward, backward and optimizer on this rank's samples.
 
     Changes the replica's parameters and optimizer state. Collective.
     """
-    index = sharding.shard(np.arange(min(options.batch, dataset.train_samples)), comm.rank, comm.size)
+    index = sharding.shard(np.arange(min(batch, dataset.train_samples)), comm.rank, comm.size)
     rows = np.empty((0 if dataset.context else len(index), dataset.x_train.shape[-1]), replica.params.dtype)
     x, target = take(dataset, index, rows)
     times, base = [], find_state(replica.state, Sharded)
@@ -125,7 +119,7 @@ def own_computing_s(replica: Replica, options: Options, dataset: Dataset, comm: 
             cut_micro_batches(x, target, 0, replica.micro_batches),
             replica.weights,
             replica.gradients,
-            1.0 / options.batch,
+            1.0 / batch,
             step,
         )
         base.optimizer.update(replica.params, replica.buffers.grads, replica.buffers.optimizer, step, 1e-6, 1.0)
@@ -133,19 +127,19 @@ def own_computing_s(replica: Replica, options: Options, dataset: Dataset, comm: 
     return statistics.median(times[2:])
 
 
-def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
+def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     """Return a Markdown table with the predicted cost of each choice, for `python -m hpcai.doctor --compress`. Collective.
 
     Raises: UsageError for another dtype than f32, a mesh or ZeRO, and if memory is too small.
     """
-    require_plain(options)
-    memory_check.require(options, dataset, comm)
-    plain = new_replica(_with_codec(options, "none"), dataset, comm)
-    computing = computing_s(plain, options, dataset, comm)
-    predictions = predicted(options, plain, dataset, comm, TABLE_CODECS)
+    require_plain(plan.compute.dtype, plan.parallelism)
+    memory_check.require(plan, dataset, comm)
+    plain = new_replica(uncompressed(plan), dataset, comm)
+    computing = computing_s(plain, plan.batching.size, dataset, comm)
+    predictions = predicted(plan, plain, dataset, comm, TABLE_CODECS)
     sender = "node" if has_two_levels(comm.layout) else "rank"
     lines = [
-        f"{plain.model.name} on {dataset.name}, batch {options.batch} on {counted(comm.size, 'rank')}: "
+        f"{plain.model.name} on {dataset.name}, batch {plan.batching.size} on {counted(comm.size, 'rank')}: "
         f"{plain.buffers.grads.nbytes:,} bytes of gradient in {counted(len(plain.buckets), 'bucket')}; "
         f"forward, backward and optimizer take {1e3 * computing:.2f} ms",
         "",
@@ -153,11 +147,12 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
         "|---|---|---|---|---|---|---|",
     ]
     for prediction in predictions:
-        step, uncompressed = computing + prediction.seconds, computing + predictions[0].seconds
+        step = computing + prediction.seconds
+        plain_step = computing + predictions[0].seconds
         lines.append(
             f"| {prediction.name} | {prediction.sent:,.0f} B | {1e3 * prediction.coding_s:.2f} ms | "
             f"{1e3 * prediction.wire_s:.2f} ms | {1e3 * prediction.hidden_s:.2f} ms | "
-            f"{1e3 * step:.2f} ms | {uncompressed / step:.2f}x |"
+            f"{1e3 * step:.2f} ms | {plain_step / step:.2f}x |"
         )
     best = advice.best([candidate for candidate in predictions if candidate.name in CANDIDATES])
     recommendation = (
@@ -166,13 +161,14 @@ def table(options: Options, dataset: Dataset, comm: Communicator) -> str:
     return "\n".join([*lines, "", f"advice: {recommendation}"])
 
 
-def require_plain(options: Options) -> None:
-    """Raise UsageError for options that the predictions do not cover."""
-    if options.dtype != "f32":
-        raise UsageError(f"codecs work on f32; leave --dtype {options.dtype} out")
-    if options.mesh or options.zero:
+def require_plain(dtype: str, parallelism: Parallelism) -> None:
+    """Raise UsageError for settings that the predictions do not cover."""
+    if dtype != "f32":
+        raise UsageError(f"codecs work on f32; leave --dtype {dtype} out")
+    if parallelism.axes.tp * parallelism.axes.pp > 1 or parallelism.zero:
         raise UsageError("predictions are only for data parallelism; leave --mesh and --zero out")
 
 
-def _with_codec(options: Options, compress: str) -> Options:
-    return dataclasses.replace(options, compress=compress, compress_layers=() if compress == "none" else options.compress_layers)
+def uncompressed(plan: TrainingPlan) -> TrainingPlan:
+    """Return the plan without compression."""
+    return plan._replace(compression=plan.compression.with_codec("none"))

@@ -11,17 +11,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.text import BYTES, FILE, Tokens
 from hpcai.errors import CheckpointError, DataError, UsageError
-from hpcai.train.checkpoints import resume
-from hpcai.train.options import compatibility, own_name
-from hpcai.train.options.options import Options
+from hpcai.train.checkpoints.origins import Origins
+from hpcai.train.groups import DataSettings
+from hpcai.train.options import own_name
 
 if TYPE_CHECKING:
     from hpcai.data.loading.loader import Loader
@@ -49,64 +47,56 @@ def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
     return options | own
 
 
-def dataset(options: Options, comm: Communicator, tokens: Callable[[], Tokens]) -> Dataset | None:
-    """Return the data set if the ranks read it together, else None. Collective. tokens: returns the run's tokenizer, on rank 0.
+def is_read_together(source: str) -> bool:
+    """Return whether a value of --data is read through loaders. Raises: UsageError, as `loaders_in`."""
+    return bool(loaders_in(getattr(source, "value", None))) or sources.is_loaded(source)
+
+
+def dataset(settings: DataSettings, origins: Origins, comm: Communicator, tokens: Callable[[], Tokens]) -> Dataset:
+    """Return a data set that the ranks read together. Collective. tokens: returns the run's tokenizer, on rank 0.
 
     Raises: UsageError, DataError, on all ranks.
     """
-    loaders = loaders_in(getattr(options.data, "value", None))
-    if not loaders and not sources.is_loaded(options.data):
-        return None
+    loaders = loaders_in(getattr(settings.source, "value", None))
     from hpcai.data.loading import training  # here, since other runs need none of its modules
 
-    compatibility.require_for_loaders(options)
     if loaders and any(loader.feed.ranks.size != comm.size for loader in loaders):
         raise UsageError("expected loaders of the ranks that train; give fit and the loaders the same comm")
-    if loaders and options.ignore_columns:
+    if loaders and settings.reading.ignore:
         raise UsageError("ignore_columns: expected none with loaders; give each loader ignore=")
     if loaders and loaders[0].feed.index.format.options.context:
         raise UsageError("for token files give fit data='token-files:PATH', with tokenizer= and context=, in place of loaders")
-    tokenizer = functools.cache(tokens) if sources.form_of(options.data) == "text" else None
-    vocabulary = comm.on_root(lambda: _vocabulary(options, tokenizer())) if tokenizer else 0
-    resumed, parent = comm.on_root(lambda: _earlier(options))
+    tokenizer = functools.cache(tokens) if sources.form_of(settings.source) == "text" else None
+    vocabulary = comm.on_root(lambda: _vocabulary(settings, origins.weights, tokenizer())) if tokenizer else 0
+    resumed, parent = comm.on_root(lambda: (origins.readable_resumed_meta(), origins.readable_parent_meta()))
     wishes = training.TrainingWishes(
-        name=own_name.short_name(options.data),
-        dtype=np.float64 if options.dtype == "f64" else np.float32,
-        label=options.label_column,
-        task=options.task,
-        keeps_integers=own_name.is_own(options.model or ""),
+        name=own_name.short_name(settings.source),
+        dtype=settings.loader.dtype,
+        label=settings.loader.label,
+        task=settings.reading.task,
+        keeps_integers=settings.for_own_model,
         tokens=tokenizer,
         window=(resumed.get("data") or {}).get(training.WINDOW),
         inputs=((resumed or parent).get("encoding") or {}).get(training.INPUTS, ()),
     )
-    return training.dataset_of(loaders or _open(options, comm, vocabulary), wishes)
+    return training.dataset_of(loaders or _open(settings, comm, vocabulary), wishes)
 
 
-def _earlier(options: Options) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the metadata of the resumed checkpoint, and of that of --weights or --teacher; each may be empty."""
-    resumed, parent, source = dict[str, Any](), dict[str, Any](), options.weights or options.teacher
-    with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
-        resumed = resume.resumed_meta(options)
-    with contextlib.suppress(CheckpointError, OSError):
-        parent = finding.newest(source).meta if source else {}
-    return resumed, parent
-
-
-def _vocabulary(options: Options, tokens: Tokens) -> int:
+def _vocabulary(settings: DataSettings, weights: str | None, tokens: Tokens) -> int:
     """Return the number of tokens that token files may use. Raises: UsageError without their tokenizer."""
     if tokens is BYTES:
-        raise UsageError(f"--data {options.data}: expected the tokenizer that made the files; give --tokenizer FILE")
-    _require_one_tokenizer(options)
+        raise UsageError(f"--data {settings.source}: expected the tokenizer that made the files; give --tokenizer FILE")
+    _require_one_tokenizer(settings, weights)
     return tokens.size
 
 
-def _require_one_tokenizer(options: Options) -> None:
+def _require_one_tokenizer(settings: DataSettings, weights: str | None) -> None:
     """Raise UsageError if the token files, --tokenizer and --weights have tokenizers with different vocabularies."""
-    paths: list[Path | None] = [Path(sources.place_of(options.data, options.data_dir)) / FILE]
-    if options.tokenizer:
-        paths.append(Path(options.tokenizer) / FILE if Path(options.tokenizer).is_dir() else Path(options.tokenizer))
+    paths: list[Path | None] = [Path(sources.place_of(settings.source, settings.folder)) / FILE]
+    if settings.tokenizer:
+        paths.append(Path(settings.tokenizer) / FILE if Path(settings.tokenizer).is_dir() else Path(settings.tokenizer))
     with contextlib.suppress(CheckpointError):
-        paths += [finding.find_file(finding.newest(options.weights).path, FILE)] if options.weights else []
+        paths += [finding.find_file(finding.newest(weights).path, FILE)] if weights else []
     vocabularies = []
     for path in paths:
         with contextlib.suppress(ValueError, LookupError, TypeError):  # reported where the tokenizer is read
@@ -117,26 +107,26 @@ def _require_one_tokenizer(options: Options) -> None:
         )
 
 
-def _open(options: Options, comm: Communicator, vocabulary: int) -> list[Loader]:
+def _open(settings: DataSettings, comm: Communicator, vocabulary: int) -> list[Loader]:
     """Return the loaders for training, testing and maybe validation of --data KIND:PATH. Collective.
 
     vocabulary: for token files, the size of the tokenizer; else 0.
     """
     from hpcai.data.loading.loader import loader, splits_of
 
-    place = sources.place_of(options.data, options.data_dir)
-    context = options.context if vocabulary else None
+    place = sources.place_of(settings.source, settings.folder)
+    context = settings.reading.context if vocabulary else None
     splits = comm.on_root(lambda: splits_of(place, context))
     if not splits:
         raise DataError(
             f"{place}: expected files or folders named train and test, but at least one is missing; "
             f"python -m hpcai.data shard {place} FOLDER --test 0.1 makes them"
         )
-    settings: dict[str, Any] = {"memory": options.data_memory, "skip_broken": options.skip_broken, "context": context}
-    settings["ignore"] = options.ignore_columns
+    keywords: dict[str, Any] = {"memory": settings.loader.memory, "skip_broken": settings.loader.skip_broken, "context": context}
+    keywords["ignore"] = settings.reading.ignore
     if vocabulary:
-        settings["token_dtype"] = "uint16" if vocabulary <= 1 << 16 else "uint32"
+        keywords["token_dtype"] = "uint16" if vocabulary <= 1 << 16 else "uint32"
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "skipped ")  # the run prints the data set's warnings
         chosen = [split for split in ("train", "test", "validation") if split in splits]
-        return [loader(place, options.batch, comm, options.seed, split=split, **settings) for split in chosen]
+        return [loader(place, settings.loader.batch, comm, settings.loader.seed, split=split, **keywords) for split in chosen]

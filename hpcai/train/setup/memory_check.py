@@ -19,18 +19,17 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core import memory
 from hpcai.core.choices import unmet
 from hpcai.core.text import counted
-from hpcai.core.xp import DTYPES
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.nn import lora, rounding
-from hpcai.nn.table import LANGUAGE
+from hpcai.nn import lora
 from hpcai.ops.gpu import device
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel import mesh as meshes
 from hpcai.strategies import named as strategies
-from hpcai.train.builders import base_model, parts
 from hpcai.train.builders import device as placement
-from hpcai.train.options.options import Options
+from hpcai.train.builders import parts
+from hpcai.train.groups import Compute, ModelSettings, RobustSettings
+from hpcai.train.plan import TrainingPlan
 
 ACTIVATIONS = "activations, about"
 """The key of `MemoryNeed.by_use` under which a dry run adds its estimate."""
@@ -67,33 +66,33 @@ class MemoryNeed(NamedTuple):
     by_use: dict[str, int]
 
 
-def require(options: Options, dataset: Dataset, comm: Communicator) -> None:
+def require(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> None:
     """Raise UsageError, on all ranks alike, if the ranks of a node need more memory than is free there. Collective."""
-    if problem := shortage(options, predict(options, dataset, comm), comm):
+    if problem := shortage(plan, predict(plan, dataset, comm), comm):
         raise UsageError(problem)
 
 
-def predict(options: Options, dataset: Dataset, comm: Communicator) -> MemoryNeed:
+def predict(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> MemoryNeed:
     """Return the memory that a rank needs without activations. Allocates no parameters. Collective."""
-    elements, largest, states = comm.on_root(lambda: _parameters(options, dataset))
-    axes = meshes.sizes(options.mesh, comm.size)
-    on_host = placement.library(options, comm) is np  # initial values are drawn on the host, so a GPU does not hold them
-    by_use = _bytes_by_use(options, elements, largest * on_host, axes, states)
-    if options.lora_rank:
-        frozen = comm.on_root(lambda: parts.build_model(options, dataset).layout.size)
-        by_use["frozen parameters"] = _frozen_bytes(options, frozen, axes, on_host and base_model.is_shared(options))
+    elements, largest, states = comm.on_root(lambda: _parameters(plan, dataset))
+    axes = plan.parallelism.axes
+    on_host = placement.library(plan.compute, comm) is np  # initial values are drawn on the host, so a GPU does not hold them
+    by_use = _bytes_by_use(plan, elements, largest * on_host, axes, states)
+    if plan.lora is not None:
+        frozen = comm.on_root(lambda: parts.build_model(plan.model, dataset).layout.size)
+        by_use["frozen parameters"] = _frozen_bytes(plan.compute, frozen, axes, on_host and plan.lora.shares_base)
         elements += frozen
     return MemoryNeed(elements, states, by_use)
 
 
-def _frozen_bytes(options: Options, elements: int, axes: meshes.Sizes, shared: bool) -> int:
+def _frozen_bytes(compute: Compute, elements: int, axes: meshes.Sizes, shared: bool) -> int:
     """Return a rank's share of the frozen parameters of a LoRA run. shared: whether a node holds one copy."""
-    return elements * np.dtype(DTYPES[options.dtype]).itemsize // (axes.tp * axes.pp * (axes.dp if shared else 1))
+    return elements * compute.stored.itemsize // (axes.tp * axes.pp * (axes.dp if shared else 1))
 
 
-def shortage(options: Options, need: MemoryNeed, comm: Communicator) -> str:
+def shortage(plan: TrainingPlan, need: MemoryNeed, comm: Communicator) -> str:
     """Return a message, the same on all ranks, if the ranks that share a pool need more than is free; else "". Collective."""
-    xp, rank_bytes = placement.library(options, comm), sum(need.by_use.values())
+    xp, rank_bytes = placement.library(plan.compute, comm), sum(need.by_use.values())
     own_pools = pools() if xp is np else [_device(xp)]
     # A process's own limit matters only if it is too low. Leaving it out keeps the table as short as the list of nodes.
     own_pools = [pool for pool in own_pools if pool.is_shared or rank_bytes > pool.free]
@@ -104,7 +103,7 @@ def shortage(options: Options, need: MemoryNeed, comm: Communicator) -> str:
             return (
                 f"{need.elements:,} parameters{activations} do not fit into memory: {counted(ranks, 'rank needs', 'ranks need')} "
                 f"at least {_gb(ranks * rank_bytes)} GB, and {_gb(pool.free)} GB are free in {pool.name}. "
-                f"{_advice(options, meshes.sizes(options.mesh, comm.size), ranks, need)}"
+                f"{_advice(plan, ranks, need)}"
             )
     return ""
 
@@ -118,61 +117,64 @@ def _merge_uses(a: dict[str, _PoolUse], b: dict[str, _PoolUse]) -> dict[str, _Po
     return merged
 
 
-def whole_model_fits(options: Options, dataset: Dataset) -> bool:
+def whole_model_fits(plan: TrainingPlan, dataset: Dataset) -> bool:
     """Return whether each rank of this node could hold the whole model in the memory that is free now, by the same bound."""
-    elements, largest, states = _parameters(options, dataset)
-    frozen = parts.build_model(options, dataset).layout.size if options.lora_rank else 0
-    rank_bytes = needed(options, elements, largest, meshes.Sizes(), states) + _frozen_bytes(
-        options, frozen, meshes.Sizes(), False
-    )
+    elements, largest, states = _parameters(plan, dataset)
+    frozen = parts.build_model(plan.model, dataset).layout.size if plan.lora else 0
+    rank_bytes = needed(plan, elements, largest, meshes.Sizes(), states)
+    rank_bytes += _frozen_bytes(plan.compute, frozen, meshes.Sizes(), shared=False)
     node_bytes = launch().local_size * rank_bytes
     return all(node_bytes <= pool.free for pool in pools())
 
 
-def needed(options: Options, elements: int, largest: int, axes: meshes.Sizes, states: int) -> int:
+def needed(plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, states: int) -> int:
     """Return the bytes that a rank needs at least.
 
     elements, largest: the sizes of the whole model and of its largest array. states: the number of arrays of optimizer state.
     """
-    return sum(_bytes_by_use(options, elements, largest, axes, states).values())
+    return sum(_bytes_by_use(plan, elements, largest, axes, states).values())
 
 
-def _bytes_by_use(options: Options, elements: int, largest: int, axes: meshes.Sizes, states: int) -> dict[str, int]:
+def _bytes_by_use(plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, states: int) -> dict[str, int]:
     """Return the parts of `needed`."""
-    local, dp, zero = elements / (axes.tp * axes.pp), axes.dp, options.zero
-    half = options.dtype in rounding.STORAGE
-    stored_size = np.dtype(DTYPES[options.dtype]).itemsize
-    computed_size = 4 if half else stored_size
+    local = elements / (axes.tp * axes.pp)
+    dp = axes.dp
+    zero = plan.parallelism.zero
+    codec = plan.compression.codec
+    half = plan.compute.is_half
+    stored_size = plan.compute.stored.itemsize
+    computed_size = plan.compute.summed.itemsize
+    strategy_arrays = strategies.extra_arrays(plan.strategy.name, plan.strategy.values, codec, plan.compute.dtype)
     state_shard, gradient_shard, parameter_shard = (local / dp if zero >= stage else local for stage in (1, 2, 3))
-    has_residuals = options.compress not in ("none", "auto", "reproducible") and not options.no_error_feedback
-    widens_parameters = zero < 3 and options.device == "cpu"
+    has_residuals = codec not in ("none", "auto", "reproducible") and plan.compression.error_feedback
+    widens_parameters = zero < 3 and plan.compute.device == "cpu"
     by_use = {
         "parameters": parameter_shard * stored_size,
         "gradients": gradient_shard * (stored_size if zero < 2 else computed_size),
         "optimizer": state_shard * (states * computed_size + 4 * half),  # with the master copy
         "buffers": local * 4 * half * (widens_parameters + (zero < 2)),  # f32 copies of 16-bit parameters and gradients
-        "compression": local * (4 * has_residuals + 8 * (options.compress == "reproducible")),
-        "strategy": local * computed_size * strategies.extra_arrays(options),
-        "robust rule": local * computed_size * _robust_arrays(options),
-        "copies of shards": local / dp * (states + 1) * computed_size * bool(options.redundancy and zero and dp > 1),
+        "compression": local * (4 * has_residuals + 8 * (codec == "reproducible")),
+        "strategy": local * computed_size * strategy_arrays,
+        "robust rule": local * computed_size * _robust_arrays(plan.robust),
+        "copies of shards": local / dp * (states + 1) * computed_size * bool(plan.failures.mirrors_shards and zero and dp > 1),
         "initial values": local * computed_size * (zero > 2) + min(largest, local) * 8,  # drawn in f64, an array at a time
     }
     return {use: int(size) for use, size in by_use.items()}
 
 
-def _robust_arrays(options: Options) -> int:
+def _robust_arrays(robust: RobustSettings | None) -> int:
     """Return how many parameter-sized arrays --robust keeps."""
-    return 0 if options.robust is None else options.robust.startswith("centered") + bool(options.robust_momentum)
+    return 0 if robust is None else robust.rule.startswith("centered") + bool(robust.momentum)
 
 
-def out_of_memory(options: Options, steps: int, error: MemoryError) -> UsageError:
+def out_of_memory(model: ModelSettings, steps: int, error: MemoryError) -> UsageError:
     """Return the error for a run whose memory ran out after this many steps."""
-    advice = ", ".join([*_fewer_activations(options), "more ranks"])
+    advice = ", ".join([*_fewer_activations(model), "more ranks"])
     return UsageError(f"memory ran out after {counted(steps, 'step')} ({error}). What helps: {advice}")
 
 
-def _fewer_activations(options: Options) -> list[str]:
-    return ["a smaller --batch", "more --micro-batches", *["--recompute"] * (options.model in LANGUAGE)]
+def _fewer_activations(model: ModelSettings) -> list[str]:
+    return ["a smaller --batch", "more --micro-batches", *["--recompute"] * model.is_language]
 
 
 def pools() -> list[MemoryPool]:
@@ -202,28 +204,30 @@ def _group_key(group: Path) -> str:
     return f"{status.st_dev} {status.st_ino}"
 
 
-def _parameters(options: Options, dataset: Dataset) -> tuple[int, int, int]:
+def _parameters(plan: TrainingPlan, dataset: Dataset) -> tuple[int, int, int]:
     """Return the number of trained parameters, the size of the largest array, and the number of arrays of optimizer state."""
-    model = parts.build_model(options, dataset)
-    if adapters := base_model.adapters_of(options):
-        model = lora.adapted(model, adapters)
+    model = parts.build_model(plan.model, dataset)
+    if plan.lora is not None:
+        model = lora.adapted(model, plan.lora.adapters)
     largest = max((slot.stop - slot.start for slot in model.layout.slots), default=0)
-    state = parts.build_optimizer(options, model).init(placement.library_of(options).zeros(1, np.float32))
+    xp = placement.library_of(plan.compute.device)
+    state = parts.build_optimizer(plan.optimizer, model, xp).init(xp.zeros(1, np.float32))
     return model.layout.size, largest, len(state)
 
 
-def _advice(options: Options, axes: meshes.Sizes, ranks: int, need: MemoryNeed) -> str:
+def _advice(plan: TrainingPlan, ranks: int, need: MemoryNeed) -> str:
     """Return the end of a message about a shortage. ranks: how many share the pool."""
-    helps = [*(_fewer_activations(options) if ACTIVATIONS in need.by_use else []), "a smaller model"]
-    if options.weights and not options.lora_rank:
+    helps = [*(_fewer_activations(plan.model) if ACTIVATIONS in need.by_use else []), "a smaller model"]
+    if plan.origins.weights and not plan.lora:
         helps.append("--lora-rank 8")
-    row = OPTIMIZERS.get(options.optimizer)
+    zero = plan.parallelism.zero
+    row = OPTIMIZERS.get(plan.optimizer.name)
     refused = row is not None and unmet(row.requires, {"zero": 3})
-    if axes.dp > 1 and options.zero < 3 and not refused and options.strategy == "sync":
-        helps.append(f"--zero {options.zero + 1}" if options.zero == 2 else f"--zero {options.zero + 1} to 3")
+    if plan.parallelism.axes.dp > 1 and zero < 3 and not refused and plan.strategy.is_sync:
+        helps.append(f"--zero {zero + 1}" if zero == 2 else f"--zero {zero + 1} to 3")
     if need.states:
         helps.append("--optimizer sgd")
-    if options.model in LANGUAGE:
+    if plan.model.is_language:
         helps.append("a --mesh with more tp or pp")
     helps.append("more memory" if ranks == 1 else "fewer ranks on a node")
     return f"What helps: {', '.join(helps)}"

@@ -7,23 +7,20 @@ a lost rank held is lost.
 
 from __future__ import annotations
 
-import dataclasses
-
 import numpy as np
 
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
-from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import PersistentArray
 from hpcai.train.builders import device
-from hpcai.train.options.options import Options
+from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Decided, Replica, new_replica
 
 
 def rebuild_replica(
-    options: Options, dataset: Dataset, comm: Communicator, old: Replica | None, alive: set[int], decided: Decided, joined: bool
+    plan: TrainingPlan, dataset: Dataset, comm: Communicator, old: Replica | None, alive: set[int], decided: Decided, joined: bool
 ) -> Replica:
     """Return a replica on the ranks of `comm`, at the same step. Collective.
 
@@ -31,9 +28,9 @@ def rebuild_replica(
     decided: the last decided step. joined: whether any ranks join. Raises: RankFailed.
     """
     base = None if old is None else old.base
-    gpu = device.gpu_after_failure(options, comm, joins=old is None)
+    gpu = device.gpu_after_failure(plan.compute, comm, joins=old is None)
     bucket_bytes = _bucket_bytes(old, comm)
-    fresh = new_replica(options_for_ranks(options, comm.size), dataset, comm, base=base, bucket_bytes=bucket_bytes, gpu=gpu)
+    fresh = new_replica(plan.for_ranks(comm.size), dataset, comm, base=base, bucket_bytes=bucket_bytes, gpu=gpu)
     carry_over(old, fresh, alive)
     if joined:
         broadcast_state(fresh)
@@ -51,16 +48,6 @@ def _bucket_bytes(old: Replica | None, comm: Communicator) -> int | None:
         return None
     own = old.bucket_bytes if old is not None and len(old.mesh.world.layout.nodes) > 1 else None
     return votes.first(comm, own)
-
-
-def options_for_ranks(options: Options, ranks: int) -> Options:
-    """Return the options for this number of ranks: at least one rank is a worker, and a single rank needs no parameter server."""
-    options = dataclasses.replace(options, mesh="")
-    if not strategies.has_servers(options):
-        return options
-    if ranks == 1:
-        return dataclasses.replace(options, strategy="sync", redundancy=0)
-    return dataclasses.replace(options, servers=min(options.servers, ranks - 1))
 
 
 def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:

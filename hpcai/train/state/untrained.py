@@ -14,6 +14,7 @@ import contextlib
 import operator
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterator, Mapping
+from typing import NamedTuple
 
 import numpy as np
 
@@ -25,7 +26,15 @@ from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.nn.untrained import LOSS, NO_STATE, SERIALIZED, StateAccess, copied, fits, own_settings
 from hpcai.reduce.verify import digest
-from hpcai.train.options.options import Options
+
+
+class UntrainedRules(NamedTuple):
+    """The features of a run that change how ranks share these arrays: --strategy sync, --guard, --robust and --private."""
+
+    is_sync: bool = True
+    is_guarded: bool = False
+    is_robust: bool = False
+    is_private: bool = False
 
 
 class UntrainedState:
@@ -35,17 +44,17 @@ class UntrainedState:
     the values that passes write; equal on all ranks.
     """
 
-    def __init__(self, access: StateAccess, constants: Mapping[str, Array], options: Options, dp: Communicator):
+    def __init__(self, access: StateAccess, constants: Mapping[str, Array], rules: UntrainedRules, dp: Communicator):
         self.access = access
         self.constants = constants
         self.source = 0
         self.changing = set[str]()
-        self._options = options
+        self._rules = rules
         self._dp = dp
         self._has_stepped = False
         self._written = set[str]()
         self._digests = dict[str, str]()
-        self._constant_digests = _digests(constants) if options.guard else {}
+        self._constant_digests = _digests(constants) if rules.is_guarded else {}
         self._resting = dict[str, tuple[Hashable, str]]()
         self._flipped = set[str]()
         self.exists = access is not NO_STATE
@@ -64,7 +73,7 @@ class UntrainedState:
 
     def after_step(self) -> None:
         """Make the values that the step has written equal on all ranks, if all ranks make each step together. Collective."""
-        if not self.exists or self._options.strategy != "sync":
+        if not self.exists or not self._rules.is_sync:
             return
         if self._has_stepped:
             self._share_changing()
@@ -83,7 +92,7 @@ class UntrainedState:
         found = set(self._dp.allreduce_object(self._written, operator.or_))
         ranks_by_name = self._dp.allreduce_object(Counter(self._altered()), operator.add)
         found.update(name for name, ranks in ranks_by_name.items() if not self._may_be_damage(name, ranks))
-        if self._options.private and self._dp.rank == 0 and (new := sorted(found - self.changing)):
+        if self._rules.is_private and self._dp.rank == 0 and (new := sorted(found - self.changing)):
             _warn(f"the model writes {name_list(new)}; no noise protects such values, so with --private checkpoints lack them")
         self.changing |= found
 
@@ -92,12 +101,12 @@ class UntrainedState:
 
         Writes through `tensor.data` leave no mark. But memory does not fail in the same array on two ranks.
         """
-        return self._options.guard and self._has_stepped and ranks == 1 and not name.endswith(SERIALIZED)
+        return self._rules.is_guarded and self._has_stepped and ranks == 1 and not name.endswith(SERIALIZED)
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         """Note the values that the model writes within this context, so that the guard takes no write for damage."""
-        if not self._options.guard:
+        if not self._rules.is_guarded:
             yield
             return
         self._check_resting()
@@ -143,7 +152,7 @@ class UntrainedState:
 
     def to_save(self) -> dict[str, Array]:
         """Return the model's state for a checkpoint."""
-        left_out = self.changing if self._options.private else set()
+        left_out = self.changing if self._rules.is_private else set()
         return self.access.read(set(self.access.names()) - left_out)
 
     def read(self, checkpoint: CheckpointReader, resumes: bool) -> dict[str, Array]:
@@ -182,13 +191,13 @@ class UntrainedState:
         return [name for name, now in self._present_digests().items() if now != self._digests.get(name)]
 
     def _share_changing(self) -> None:
-        if not self.changing or self._dp.size == 1 or self._options.private:
+        if not self.changing or self._dp.size == 1 or self._rules.is_private:
             return
         own = self.access.read(self.changing)
-        shared = self._from_source(self.changing) if self._options.robust is None else self._medians(own)
+        shared = self._medians(own) if self._rules.is_robust else self._from_source(self.changing)
         # A value with the shape of a rank's batch belongs to that rank.
         self.access.write({name: array for name, array in shared.items() if name not in own or fits(name, array, own[name])})
-        if self._options.guard:
+        if self._rules.is_guarded:
             self._resting = self._marks()
 
     def _from_source(self, names: Collection[str]) -> dict[str, Array]:

@@ -13,7 +13,7 @@ from hpcai.data.preprocessing import decoded
 from hpcai.data.table import columns, csv_text, featurize
 from hpcai.errors import DataError
 from hpcai.train.options import parser
-from hpcai.train.setup.data import load_local
+from tests.train.planned import load_local
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -9,10 +9,10 @@ from hpcai.data import sharding
 from hpcai.strategies.decentralised.local_sgd import fragment_layout
 from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.strategy import get_state
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
+from hpcai.train.planning import from_options
 from hpcai.train.step import train_step
 from hpcai.train.training import batch_of
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -110,7 +110,9 @@ def test_streaming_matches_a_single_process_reference(tmp_path, every, count, de
         replica.strategy.restored(replica.state)
         start = replica.params.copy()
         for step in range(steps):
-            x, target, batch = batch_of(dataset, chosen, replica, step, np.empty((30, dataset.x_train.shape[-1])))
+            x, target, batch = batch_of(
+                dataset, from_options.batching(chosen), replica, step, np.empty((30, dataset.x_train.shape[-1]))
+            )
             train_step(replica, x, target, batch, step, lr)
         get_state(replica.state, DivergedReplicas).carrier.wait()
         return dataset, replica.model.layout, start, replica.params.copy()

@@ -15,13 +15,13 @@ from hpcai.parallel.zero import WholeGradients
 from hpcai.strategies import sync_points
 from hpcai.strategies.decentralised import push_sum
 from hpcai.strategies.decentralised.messages import GossipChannel
-from hpcai.train import run
+from hpcai.train import training
 from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
+from hpcai.train.planning import checks
 from tests.strategies.decentralised.test_replicas import assert_refused, own
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -55,7 +55,7 @@ def test_the_weighted_sum_is_conserved_however_often_each_rank_sends(ranks):
 
 def slow_rank_0(monkeypatch, factor, parts):
     """Give each rank a made-up clock, on which a part takes 1 s, and on rank 0 `factor` s. parts: gets (rank, step, part) of each."""
-    inner, clocks = run.batch_of, Counter()
+    inner, clocks = training.batch_of, Counter()
 
     def batch_of(dataset, chosen, replica, at, rows):
         rank = replica.mesh.world.rank
@@ -63,7 +63,7 @@ def slow_rank_0(monkeypatch, factor, parts):
         clocks[threading.get_ident()] += factor if rank == 0 else 1
         return inner(dataset, chosen, replica, at, rows)
 
-    monkeypatch.setattr(run, "batch_of", batch_of)
+    monkeypatch.setattr(training, "batch_of", batch_of)
     for module in (push_sum, sync_points):
         monkeypatch.setattr(module, "perf_counter", lambda: float(clocks[threading.get_ident()]))
 
@@ -74,7 +74,7 @@ def test_each_part_is_made_once_and_counts_alike_and_a_slow_rank_makes_fewer(tmp
     def count(params, grads, state, step, lr, scale):
         params += lr
 
-    monkeypatch.setattr(build, "build_optimizer", lambda chosen, model: Optimizer("sgd", lambda params: {}, count))
+    monkeypatch.setattr(build, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count))
     computed, steps, ranks = [], 50, 4
     slow_rank_0(monkeypatch, 4, computed)
     flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy gossip:async".split()
@@ -154,7 +154,7 @@ def test_all_ranks_raise_one_replicas_error_and_can_start_again(tmp_path, monkey
 
 
 def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, monkeypatch):
-    monkeypatch.setattr(run, "batch_of", lambda *arguments: 1 / 0)
+    monkeypatch.setattr(training, "batch_of", lambda *arguments: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         train(4, options(tmp_path, "--steps", "20", "--strategy", "gossip:async"))
 
@@ -175,4 +175,4 @@ def test_incompatible_options_are_refused_in_one_line(flags, words):
 
 def test_models_in_parts_are_refused():
     with pytest.raises(UsageError, match="needs --mesh pp=1, got --mesh pp=2"):
-        build.check(parser.parse(["--strategy", "gossip:async", "--mesh", "dp=2,pp=2"]), 4)
+        checks.require_mesh(parser.parse(["--strategy", "gossip:async", "--mesh", "dp=2,pp=2"]), 4)

@@ -14,13 +14,12 @@ from hpcai.errors import NonFiniteError
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel.zero import WholeGradients
 from hpcai.strategies.parameter_server.server import Server
-from hpcai.train import run
+from hpcai.train import training
 from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from tests.strategies.decentralised.test_local_sgd import EXACT, assert_alike
 from tests.strategies.parameter_server.test_synchronous import way
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -81,7 +80,7 @@ def checked(log, workers, steps, lr):
 
 def slowed(monkeypatch, seconds, seen=None):
     """Rank 0 takes so much longer for each part. seen: gets (step, parameters) of each part as it begins."""
-    inner = run.batch_of
+    inner = training.batch_of
 
     def batch_of(dataset, chosen, replica, at, rows):
         if seen is not None:
@@ -90,7 +89,7 @@ def slowed(monkeypatch, seconds, seen=None):
             time.sleep(seconds)
         return inner(dataset, chosen, replica, at, rows)
 
-    monkeypatch.setattr(run, "batch_of", batch_of)
+    monkeypatch.setattr(training, "batch_of", batch_of)
 
 
 @pytest.mark.parametrize("mode, bound", [("ssp:2", 2), ("async", None)])
@@ -100,7 +99,7 @@ def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(tmp_p
     def count(params, grads, state, step, lr, scale):
         params += 1
 
-    monkeypatch.setattr(build, "build_optimizer", lambda chosen, model: Optimizer("sgd", lambda params: {}, count))
+    monkeypatch.setattr(build, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count))
     seen, steps, workers = [], 30, 3
     slowed(monkeypatch, 0.03, seen)
     flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy ps:{mode} --servers 2".split()
@@ -158,14 +157,14 @@ def not_finite(monkeypatch):
 
 
 def unreadable(monkeypatch):
-    inner = run.batch_of
+    inner = training.batch_of
 
     def batch_of(dataset, chosen, replica, at, rows):
         if replica.mesh.world.rank == 1 and at > 5:
             raise OSError("the disk is gone")
         return inner(dataset, chosen, replica, at, rows)
 
-    monkeypatch.setattr(run, "batch_of", batch_of)
+    monkeypatch.setattr(training, "batch_of", batch_of)
 
 
 @pytest.mark.parametrize(
@@ -197,7 +196,7 @@ def test_all_ranks_raise_one_workers_error_and_can_start_again(tmp_path, way, fa
 
 
 def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, way, monkeypatch):
-    for where, name in ((run, "batch_of"), (Server, "_update")):
+    for where, name in ((training, "batch_of"), (Server, "_update")):
         with monkeypatch.context() as faulty, pytest.raises(ZeroDivisionError):
             faulty.setattr(where, name, lambda *arguments: 1 / 0)
             train(4, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", "ps:async", run=name))

@@ -9,12 +9,11 @@ from hpcai.comm import threads
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.parallel.zero import WholeGradients
 from hpcai.strategies.parameter_server.pushes import divide_buckets
-from hpcai.train.builders import parts
-from hpcai.train.checkpoints import resume
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
+from hpcai.train.planning import checks
 from tests.strategies.decentralised.test_local_sgd import EXACT, assert_alike
 from tests.strategies.decentralised.test_replicas import assert_refused, opened
+from tests.train import planned
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -108,7 +107,7 @@ def test_residuals_outlive_a_change_of_servers(tmp_path):
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
-        resume.restored(chosen, replica)
+        planned.restored(chosen, replica)
         seen.append(replica.state.pushes.residual)
 
     threads.run(4, program)
@@ -171,7 +170,7 @@ def test_incompatible_options_are_refused_in_one_line(flags, words):
 )
 def test_ranks_that_do_not_suffice_are_refused_before_any_file_is_written(tmp_path, ranks, flags, words):
     with pytest.raises(UsageError) as refused:
-        parts.check(options(tmp_path, "--strategy", "ps", *flags.split()), ranks)
+        checks.require_mesh(options(tmp_path, "--strategy", "ps", *flags.split()), ranks)
     assert words in str(refused.value)
     assert "\n" not in str(refused.value)
 

@@ -9,10 +9,10 @@ from hpcai.data import sources
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
 from hpcai.train.api import load
 from hpcai.train.checkpoints import resume
-from hpcai.train.replica import new_replica
 from hpcai.train.setup.data import broadcast_dataset
 from hpcai.train.step import train_step
 from tests.strategies.wrappers.test_pruned import text  # noqa: F401  a fixture
+from tests.train.planned import new_replica
 from tests.train.test_loop import options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

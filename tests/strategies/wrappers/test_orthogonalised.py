@@ -9,9 +9,8 @@ from hpcai.parallel import matrices
 from hpcai.parallel.matrices import Elements, HiddenMatrix
 from hpcai.strategies.strategy import UpdateSlices
 from hpcai.strategies.wrappers.orthogonalised import split_segments
-from hpcai.train.builders import parts
 from hpcai.train.options import parser
-from hpcai.train.setup import data
+from tests.train import planned
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -96,7 +95,7 @@ def test_copies_stay_alike_with_other_strategies(tmp_path, more):
 
 def test_hidden_matrices_are_those_between_the_first_and_the_last_layer(text):
     chosen = parser.parse(text)
-    model = parts.build_model(chosen, data.load_local(chosen))
+    model = planned.build_model(chosen, planned.load_local(chosen))
     hidden = matrices.hidden(model, model)
     assert [(matrix.name, matrix.shape) for matrix in hidden] == [
         *[("block1/attention/qkv.weight", (16, 16))] * 3,

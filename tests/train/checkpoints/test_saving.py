@@ -18,13 +18,12 @@ from hpcai.errors import CheckpointError, Leave
 from hpcai.run import saving, signals
 from hpcai.run.run import Run
 from hpcai.train import loop
-from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from tests.checkpoint.test_format import SMALL, failing, flipped
 from tests.command import wait_for
+from tests.train import planned
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -75,7 +74,7 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_voted(tmp_path,
         chosen = options(tmp_path, "--hidden", "16")
         replica = new_replica(chosen, load(chosen, comm), comm)
         saver = saving.Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
-        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
+        saver.save(planned.replica_state(chosen, replica, Progress(5)), 5)
         counted = signals.no_votes()
         for _ in range(2):  # so many have spoken before this step
             saver.process_votes(counted)
@@ -166,15 +165,15 @@ def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path,
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
         saver = saving.Saver(comm, storage.open_store(url), 2, replica.votes)
-        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
+        saver.save(planned.replica_state(chosen, replica, Progress(5)), 5)
         saver.close()
         before = comm.on_root(lambda: len(written))
         saver = saver.for_new_group(comm)
-        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
+        saver.save(planned.replica_state(chosen, replica, Progress(5)), 5)
         saver.close()
         assert comm.on_root(lambda: len(written)) == before
         assert comm.rank or saver.retention.last.endswith(naming.name_of(5))
-        saver.save(ReplicaState(chosen, replica, Progress(6)), 6)
+        saver.save(planned.replica_state(chosen, replica, Progress(6)), 6)
         saver.close()
 
     threads.run(2, program)
@@ -196,7 +195,7 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
         saver = saving.Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
-        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
+        saver.save(planned.replica_state(chosen, replica, Progress(5)), 5)
         counted = signals.no_votes()
         while saver.under_way and not counted[signals.FAILED]:
             counted = comm.allreduce(replica.votes.copy())
@@ -228,14 +227,14 @@ def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
         saver = saving.Saver(comm, Slow(tmp_path / "there"), 2, replica.votes)
-        saver.save(ReplicaState(chosen, replica, Progress(5)), 5)
+        saver.save(planned.replica_state(chosen, replica, Progress(5)), 5)
         was, other = weakref.ref(saver), new_replica(chosen, load(chosen, comm), comm)
         gone = weakref.ref(replica)
         saver, replica = saver.for_new_group(comm), other
         gc.collect()
         assert (was(), gone()) == (None, None)
         Slow.go.set()
-        saver.save(ReplicaState(chosen, replica, Progress(6)), 6)
+        saver.save(planned.replica_state(chosen, replica, Progress(6)), 6)
         saver.close()
 
     def alive():
@@ -266,7 +265,7 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
         comm.set_timeout(1.0)
         saver = saving.Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
         for step in (5, 6):
-            saver.save(ReplicaState(chosen, replica, Progress(step)), step)
+            saver.save(planned.replica_state(chosen, replica, Progress(step)), step)
         saver.close()
 
     monkeypatch.setattr(LocalStore, slow, slowly)
@@ -298,13 +297,13 @@ def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_pat
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_a_signal_during_the_start_ends_the_run_after_a_step(tmp_path, monkeypatch, number):
-    real, before = loop.data.prepare, signal.getsignal(number)
+    real, before = loop.resolve.prepare, signal.getsignal(number)
 
     def prepare(*arguments):
         os.kill(os.getpid(), number)
         return real(*arguments)
 
-    monkeypatch.setattr(loop.data, "prepare", prepare)
+    monkeypatch.setattr(loop.resolve, "prepare", prepare)
     for step in (1, 2):
         with pytest.raises(Leave, match=f"left after step {step} with a checkpoint") as left:
             fit(options(tmp_path, *SMALL, "--steps", "9", "--resume", "auto"), threads.alone())

@@ -12,12 +12,11 @@ from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.errors import UsageError
 from hpcai.train.checkpoints import resume
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from tests import ledger
 from tests.command import environment
 from tests.strategies.decentralised.test_local_sgd import of_softmax
 from tests.train.elastic.runs import parameters, struck, ulfm
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import options, train
 
 RATE, EVERY, STEPS = 0.3, 8, 40

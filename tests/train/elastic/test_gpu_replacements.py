@@ -9,11 +9,10 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.train.builders.device import gpu_after_failure
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load_local
-from hpcai.train.state.transfer import rebuild_replica
+from hpcai.train.planning import from_options
 from tests import device
 from tests.train.elastic.runs import FLAGS, parameters, struck, ulfm
+from tests.train.planned import load_local, new_replica, rebuild_replica
 from tests.train.test_loop import options, train
 
 
@@ -29,7 +28,7 @@ def test_survivors_keep_their_gpus_and_replacements_take_free_ones(tmp_path, mon
 
     def program(comm):
         with cupy.cuda.Device(current[comm.rank]):
-            return gpu_after_failure(chosen, comm, joins=comm.rank >= len(survivors))
+            return gpu_after_failure(from_options.compute(chosen), comm, joins=comm.rank >= len(survivors))
 
     assert threads.run(len(current), program) == expected
 

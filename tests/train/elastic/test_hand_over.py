@@ -91,7 +91,7 @@ def test_gradients_that_servers_have_applied_are_not_computed_again(tmp_path, mo
         begin(state, first, steps)
         part_counts.update(dict.fromkeys(range(first, first + steps), state.ledger.parts))
 
-    monkeypatch.setattr(parts, "build_optimizer", lambda chosen, model: Optimizer("sgd", lambda params: {}, count))
+    monkeypatch.setattr(parts, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count))
     monkeypatch.setattr(Server, "take", recording_take)
     monkeypatch.setattr(Stale, "begin", recording_begin)
     flags = "--model softmax --dtype f64 --steps 30 --strategy ps:async --servers 2 --elastic shrink"

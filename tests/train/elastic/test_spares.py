@@ -6,8 +6,9 @@ import sys
 import pytest
 
 from hpcai.train.elastic import spares
-from hpcai.train.setup import data, memory_check
+from hpcai.train.setup import memory_check
 from tests.command import environment
+from tests.train import planned
 from tests.train.test_loop import options
 
 STEPS = """
@@ -17,10 +18,10 @@ from hpcai.train import epoch
 from hpcai.train.setup import data
 from hpcai.train.elastic import spares
 from hpcai.train.options.parser import parse
-from hpcai.train.replica import new_replica
+from tests.train.planned import new_replica
 chosen = parse(["--hidden", "24", "--batch", "64", "--elastic", "shrink", "--strategy", sys.argv[1]])
-dataset = data.load_local(chosen)
-spares.warm_up(chosen, dataset)
+dataset = planned.load_local(chosen)
+spares.warm_up(planned.plan_of(chosen, dataset), dataset)
 before = set(sys.modules)
 epoch.evaluate(new_replica(parse(["--hidden", "24"]), dataset, threads.alone()), dataset)
 sys.exit(f"loaded: {new}" if (new := sorted(set(sys.modules) - before)) else 0)
@@ -36,9 +37,9 @@ def test_the_warm_up_loads_all_that_a_replica_needs():
 
 def test_the_warm_up_is_skipped_if_memory_is_short(tmp_path, monkeypatch):
     chosen, calls = options(tmp_path, "--elastic", "shrink"), []
-    dataset = data.load_local(chosen)
+    dataset = planned.load_local(chosen)
     monkeypatch.setattr(spares, "new_replica", lambda *arguments: calls.append(arguments))
     for free, rehearsed in ((1 << 40, 1), (1 << 10, 1)):
         monkeypatch.setattr(memory_check, "pools", lambda free=free: [memory_check.MemoryPool("here", "here", free)])
-        spares.warm_up(chosen, dataset)
+        spares.warm_up(planned.plan_of(chosen, dataset), dataset)
         assert len(calls) == rehearsed

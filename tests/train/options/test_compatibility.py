@@ -10,8 +10,9 @@ from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
 from hpcai.reduce.codec_table import CODECS
 from hpcai.strategies.named import STRATEGIES
-from hpcai.train.options import compatibility, parser, remarks
+from hpcai.train.options import compatibility, remarks
 from hpcai.train.options.options import Options
+from hpcai.train.planning.files import read_options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -38,12 +39,12 @@ def test_every_requirement_names_an_option_or_a_mesh_axis():
 )
 def test_a_refusal_names_the_options_and_the_allowed_values(flags, message):
     with pytest.raises(UsageError) as refusal:
-        parser.parse(flags.split())
+        read_options(flags.split())
     assert str(refusal.value) == message
 
 
 def test_requirements_of_the_mesh_wait_until_the_mesh_is_known():
-    options = parser.parse(["--overlap", "always"])
+    options = read_options(["--overlap", "always"])
     compatibility.check_mesh(options, 2, 1, 1)
     with pytest.raises(UsageError, match=r"^--overlap always needs --mesh pp=1, got --mesh pp=2$"):
         compatibility.check_mesh(options, 1, 1, 2)
@@ -59,17 +60,17 @@ def test_options_that_contradict_each_other_are_named():
     }
     for flags, words in refusals.items():
         with pytest.raises(UsageError, match=words):
-            parser.parse(flags.split())
+            read_options(flags.split())
     for flags in (
         "--prune 0.5 --prune-begin 5 --prune-end 5",
         "--strategy diloco:2 --fragments 2",
         "--strategy diloco:2 --delay 1",
     ):
-        parser.parse(flags.split())
+        read_options(flags.split())
 
 
 def test_parameter_servers_need_a_worker():
-    options = parser.parse(["--strategy", "ps:async", "--servers", "2"])
+    options = read_options(["--strategy", "ps:async", "--servers", "2"])
     compatibility.check_mesh(options, 3, 1, 1)
     with pytest.raises(UsageError, match="with 2 servers needs workers too: start 3 ranks at least, not 2"):
         compatibility.check_mesh(options, 2, 1, 1)

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from hpcai.errors import UsageError
-from hpcai.train.builders import parts
 from hpcai.train.options import parser, rank_limits
+from hpcai.train.planning import checks
 from tests.train.test_loop import train
 
 CASES = [
@@ -29,15 +29,15 @@ def options_of(**values):
 @pytest.mark.parametrize("values, option, limit", CASES)
 def test_the_limit_is_accepted_and_one_more_rank_is_warned_or_refused(values, option, limit, capsys):
     options = options_of(**values)
-    parts.check(options, limit)
+    checks.require_mesh(options, limit)
     rank_limits.warn(options, limit)
     assert capsys.readouterr().err == ""
     if option == "--compress int8sum":
         expected = f"{option} expected at most {limit:,} data-parallel ranks, got {limit + 1:,}: "
         with pytest.raises(UsageError, match=f"^{re.escape(expected)}[^\n]*$"):
-            parts.check(options, limit + 1)
+            checks.require_mesh(options, limit + 1)
     else:
-        parts.check(options, limit + 1)
+        checks.require_mesh(options, limit + 1)
         rank_limits.warn(options, limit + 1)
         assert f"warning: {option} may be slow on more than {limit:,} data-parallel ranks" in capsys.readouterr().err
 
@@ -53,7 +53,7 @@ def test_a_run_past_a_limit_is_warned_once_and_trains(tmp_path, monkeypatch, cap
     "values", [{}, {"zero": 3}, {"compress": "int8"}, {"strategy": "gossip:complete"}, {"strategy": "local:8"}]
 )
 def test_other_options_have_no_limit(values):
-    parts.check(options_of(**values), 128_000)
+    checks.require_mesh(options_of(**values), 128_000)
 
 
 def test_every_limit_is_tried_and_documented():

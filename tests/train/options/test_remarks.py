@@ -14,6 +14,7 @@ from hpcai.train.checkpoints import identity
 from hpcai.train.loop import fit
 from hpcai.train.options import parser, remarks
 from hpcai.train.options.options import RENAMED
+from hpcai.train.planning.files import read_options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -41,7 +42,7 @@ def words(*texts):
 
 
 def options(tmp_path, *flags):
-    return parser.parse(["--run-dir", str(tmp_path / "run"), "--hidden", "8", "--batch", "64", *map(str, flags)])
+    return read_options(["--run-dir", str(tmp_path / "run"), "--hidden", "8", "--batch", "64", *map(str, flags)])
 
 
 def remarks_of_run(capsys, tmp_path, *flags):
@@ -209,7 +210,7 @@ IDLE = [
 
 @pytest.mark.parametrize("flags, line", IDLE)
 def test_an_option_without_effect_is_named_with_its_conditions(flags, line):
-    (remark,) = remarks.without_effect(parser.parse(flags.split()), ALONE)
+    (remark,) = remarks.without_effect(read_options(flags.split()), ALONE)
     assert remark.startswith(line)
 
 
@@ -234,14 +235,14 @@ def test_every_option_is_classified_by_when_it_has_an_effect():
     ],
 )
 def test_an_option_may_have_two_conditions(axes, flags, line):
-    (remark,) = remarks.without_effect(parser.parse(flags.split()), axes)
+    (remark,) = remarks.without_effect(read_options(flags.split()), axes)
     assert remark.startswith(line)
 
 
 def test_options_listed_as_refused_are_refused():
     for flags in REFUSED.values():
         with pytest.raises(UsageError, match=flags.split()[0]):
-            parser.parse(flags.split())
+            read_options(flags.split())
 
 
 def test_effective_options_and_defaults_get_no_remark(tmp_path, capsys):
@@ -253,11 +254,11 @@ def test_effective_options_and_defaults_get_no_remark(tmp_path, capsys):
         "--compress reproducible --fixed-micro-batch 4",
         "--compress auto --no-error-feedback --compress-layers a=int8",
     ):
-        assert remarks.without_effect(parser.parse(flags.split()), axes) == []
+        assert remarks.without_effect(read_options(flags.split()), axes) == []
     with pytest.raises(SystemExit):
-        parser.parse(["--model", "cnn", "--print-config"])
+        read_options(["--model", "cnn", "--print-config"])
     (tmp_path / "all.yaml").write_text(capsys.readouterr().out)
-    assert remarks.without_effect(parser.parse(["--config", str(tmp_path / "all.yaml")]), ALONE) == []
+    assert remarks.without_effect(read_options(["--config", str(tmp_path / "all.yaml")]), ALONE) == []
 
 
 def test_a_run_says_which_options_do_nothing(tmp_path, capsys):
@@ -312,15 +313,15 @@ def test_an_option_that_may_not_change_is_refused_by_name(tmp_path, capsys):
 
 @pytest.mark.parametrize("before", [None, [], "x", {}, {"lr": None}, {"lr": [1]}, {"lr": {"a": 1}}, {"other": 1}])
 def test_options_in_a_manifest_may_be_anything(before):
-    changes = remarks.changed(before, parser.parse([]))
+    changes = remarks.changed(before, read_options([]))
     assert changes == "" or changes.startswith(" with --lr 0.001 (was ")
 
 
 def test_recorded_options_are_json():
     flags = ["--compress", "int8", "--compress-layers", "a=none", "--lr", "0.5"]
-    recorded = remarks.recorded(parser.parse(flags))
+    recorded = remarks.recorded(read_options(flags))
     assert json.loads(json.dumps(recorded)) == recorded
-    assert remarks.changed(recorded, parser.parse(flags)) == ""
+    assert remarks.changed(recorded, read_options(flags)) == ""
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
@@ -357,7 +358,7 @@ def test_a_batch_larger_than_the_data_takes_no_extra_memory(tmp_path, capsys):
 
 def test_unused_patterns_are_named():
     flags = ["--compress", "int8", "--compress-layers", "nosuch*=int4,a.*=int4,a.b=int8,c=none"]
-    lines = remarks.at_start(parser.parse(flags), ALONE, 999, 9, 99, False, ["a.b", "c"])
+    lines = remarks.at_start(read_options(flags), ALONE, 999, 9, 99, False, ["a.b", "c"])
     assert [line for line in lines if "layers" in line] == [
         "--compress-layers nosuch* matches no array of the model; it has a.b, c",
         "--compress-layers a.b does nothing, since patterns before it match all its arrays",

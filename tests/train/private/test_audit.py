@@ -17,7 +17,7 @@ from hpcai.nn import clipping
 from hpcai.train.options import parser
 from hpcai.train.private import accounting, randomness, step
 from hpcai.train.private.step import Mechanism
-from hpcai.train.replica import new_replica
+from tests.train.planned import new_replica
 
 pytest.importorskip("dp_accounting")
 beta = pytest.importorskip("scipy.stats").beta

@@ -9,6 +9,7 @@ from hpcai.data.dataset import take
 from hpcai.data.options import DataOptions
 from hpcai.errors import DataError
 from hpcai.train.options import parser
+from hpcai.train.planning import from_options
 from hpcai.train.private import data
 
 WORDS = ["?", "a", "b", "c", "d", "healthy", "very", "ill", "é"]
@@ -22,7 +23,9 @@ def encode(words):
 def load(folder, content):
     (folder / "text.txt").write_text(content)
     options = parser.from_values({"model": "gpt", "data": f"text:{folder}/text.txt", "context": 4})
-    return data.load(options, DataOptions(context=4, tokens=text.BYTES._replace(encode=encode, size=len(WORDS))))
+    return data.load(
+        from_options.data(options), DataOptions(context=4, tokens=text.BYTES._replace(encode=encode, size=len(WORDS)))
+    )
 
 
 @pytest.mark.parametrize("passage", ["healthy ", "very ill", "        ", "é é é"])

@@ -17,6 +17,7 @@ from hpcai.errors import CheckpointError, DataError, Leave, UsageError
 from hpcai.nn import clipping
 from hpcai.train.options import parser, privacy
 from hpcai.train.options.options import Options
+from hpcai.train.planning.files import read_options
 from hpcai.train.private import accounting, budget, ledger, step
 from tests.pages import with_this_python
 from tests.train.elastic.test_hand_over import train_and_lose
@@ -265,7 +266,7 @@ def test_private_and_plain_steps_do_not_mix(tmp_path, before, after):
 )
 def test_other_options_are_refused_by_name(flags):
     with pytest.raises(UsageError, match=f"^--private epsilon=1.0,delta=1e-05 (needs .*, got|does not work with) {flags}"):
-        parser.parse(["--private", BUDGET, *flags.split()])
+        read_options(["--private", BUDGET, *flags.split()])
 
 
 def test_every_option_is_allowed_or_checked():

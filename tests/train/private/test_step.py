@@ -7,13 +7,13 @@ from hpcai.comm import threads
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset, take
 from hpcai.nn import models
-from hpcai.train.builders import parts
 from hpcai.train.options import parser
 from hpcai.train.private import step
 from hpcai.train.private.step import Mechanism
-from hpcai.train.replica import new_replica
 from hpcai.train.state.arrays import whole_layout
 from tests.nn.test_per_sample import ALL_SETTINGS, clipped, one_by_one
+from tests.train import planned
+from tests.train.planned import new_replica
 
 COMMON = {"private": "noise_multiplier=1,delta=1e-5", "dtype": "f64", "batch": 24}
 GPT = {"data": "text:unread", "layers": 2, "width": 12, "heads": 2, "context": 6}
@@ -71,7 +71,7 @@ def noisy_mean(ranks, options, dataset, batch, mechanism):
 @pytest.mark.parametrize("name", MESHES)
 def test_the_clipped_sum_is_numpy_s_on_any_mesh(name, samples):
     ranks, (options, dataset) = MESHES[name][0], prepared(MESHES[name][1])
-    model, batch = parts.build_model(options, dataset), np.arange(samples) * 3
+    model, batch = planned.build_model(options, dataset), np.arange(samples) * 3
     rows = one_by_one(model, models.initialise(model, 0, np.float64), *take(dataset, batch, np.empty((samples, 64))))
     limit = 0.99 * np.median(np.linalg.norm(rows, axis=1))
     got, _ = noisy_mean(ranks, options, dataset, batch, Mechanism(0.1, 0.0, limit, 24))

@@ -11,13 +11,13 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.__main__ import main
-from hpcai.train.builders import parts
-from hpcai.train.options import parser
+from hpcai.train.planning import from_options
+from hpcai.train.planning.files import read_options
 from hpcai.train.rehearsal import dry_run, lr_finder
 from hpcai.train.rehearsal.lr_finder import RangeTest, RateTrial, suggested
 from hpcai.train.reporting import curve
-from hpcai.train.setup import data, memory_check
-from tests.train import mine
+from hpcai.train.setup import memory_check
+from tests.train import mine, planned
 from tests.train.test_loop import options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -142,7 +142,7 @@ def test_the_steepest_descent_is_suggested_if_the_loss_falls():
 )
 def test_invalid_options_are_refused(flags, words):
     with pytest.raises(UsageError, match=words):
-        parser.parse(flags.split())
+        read_options(flags.split())
 
 
 def test_fit_refuses_rehearsals(tmp_path):
@@ -239,7 +239,7 @@ def test_a_prediction_above_the_free_memory_is_printed_and_nothing_is_allocated(
 def test_a_dry_run_lists_the_layers_of_a_gpt(tmp_path, capsys, ranks, flags):
     (tmp_path / "a.txt").write_text("to be, or not to be " * 200)
     gpt = f"--data text:{tmp_path / 'a.txt'} --layers 2 --width 16 --heads 2 --context 8 --batch 4 --dry-run {flags}"
-    rehearse(ranks, parser.parse([*gpt.split(), "--run-dir", str(tmp_path / "run")]))
+    rehearse(ranks, read_options([*gpt.split(), "--run-dir", str(tmp_path / "run")]))
     assert re.search(r"model +gpt.*ms a step", capsys.readouterr().out, re.DOTALL)
 
 
@@ -259,8 +259,8 @@ def test_a_dry_run_takes_rounded_pulls(tmp_path, capsys):
 
 def test_describing_a_model_takes_the_memory_of_one_layer(tmp_path):
     chosen = options(tmp_path, "--hidden", "1000,1000,1000,1000")
-    dataset = data.load_local(chosen)
-    model = parts.build_model(chosen, dataset)
+    dataset = planned.load_local(chosen)
+    model = planned.build_model(chosen, dataset)
     dry_run.layer_summaries(model, dataset)
     tracemalloc.start()
     dry_run.layer_summaries(model, dataset)
@@ -288,14 +288,14 @@ def test_the_range_test_begins_with_the_given_weights(tmp_path, monkeypatch):
     flags = f"--data text:{tmp_path / 'text'} --model gpt --layers 1 --width 8 --heads 1 --context 4 --batch 4".split()
     train(1, options(tmp_path, *flags, "--steps", "20", "--optimizer", "adam", "--lr", "0.1", run="base"))
     trials = []
-    monkeypatch.setattr(lr_finder, "_report", lambda options, tried: trials.extend(tried))
+    monkeypatch.setattr(lr_finder, "_report", lambda tried, *more: trials.extend(tried))
     rehearse(1, options(tmp_path, *flags, "--find-lr", "--weights", str(tmp_path / "base")))
     assert trials[0].loss < 2  # log(256) = 5.5 without training
 
 
 def test_a_range_test_without_a_finite_loss_is_refused(tmp_path):
     with pytest.raises(UsageError, match="the loss is not finite even at --lr"):
-        lr_finder._report(options(tmp_path, "--find-lr"), [])
+        lr_finder._report([], "adam", 8, from_options.outputs(options(tmp_path, "--find-lr")))
 
 
 def test_a_range_test_is_plotted_without_a_suggestion(tmp_path):

@@ -3,11 +3,13 @@
 import pytest
 
 from hpcai.comm import threads
+from hpcai.data import sources
 from hpcai.errors import UsageError
 from hpcai.reduce.advice import Prediction
 from hpcai.train.options import parser
 from hpcai.train.rehearsal import strategy_speed
 from hpcai.train.rehearsal.strategy_speed import StepTimes
+from tests.train import planned
 
 
 def of(computing, sum_s=0.0, compressed_s=1.0, agreed=0.0, mixed=0.0, votes=0.0):
@@ -46,4 +48,6 @@ def test_predictions_are_only_for_f32_and_data_parallelism():
     for flags, words in (("--dtype f64", "leave --dtype f64 out"), ("--zero 1", "leave --mesh and --zero out")):
         chosen = parser.parse(flags.split())
         with pytest.raises(UsageError, match=words):
-            threads.run(1, lambda comm, chosen=chosen: strategy_speed.table(chosen, None, comm))
+            threads.run(
+                1, lambda comm, chosen=chosen: strategy_speed.table(planned.plan_of(chosen, sources.digits()), None, comm)
+            )

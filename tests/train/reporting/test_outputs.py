@@ -9,9 +9,14 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.train import step_functions
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.reporting.outputs import require_writable
+from hpcai.train.planning import from_options
+from hpcai.train.reporting import outputs
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
+
+
+def require_writable(options):
+    outputs.require_writable(from_options.outputs(options), from_options.origins(options))
 
 
 def folder(path):

@@ -11,9 +11,10 @@ from hpcai.reduce.advice import KINDS, LinkModel, TimeCurve
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train.options import parser
-from hpcai.train.replica import new_replica
 from hpcai.train.setup import auto_compress
 from hpcai.train.setup.data import broadcast_dataset
+from tests.train import planned
+from tests.train.planned import new_replica
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -74,7 +75,8 @@ def test_the_table_has_a_row_for_every_choice(tmp_path):
     chosen = parser.parse(["--hidden", "32", "--batch", "16"])
 
     def program(comm: Communicator):
-        return auto_compress.table(chosen, broadcast_dataset(comm, lambda: sources.load("digits", None, None, ())), comm)
+        dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
+        return auto_compress.table(planned.plan_of(chosen, dataset, comm.size), dataset, comm)
 
     text = threads.run(2, program)[0]
     for name in auto_compress.TABLE_CODECS:

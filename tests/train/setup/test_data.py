@@ -10,9 +10,10 @@ from hpcai.data.loading import ranks
 from hpcai.errors import UsageError
 from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
-from hpcai.train.options import parser
+from hpcai.train.planning.files import read_options
 from hpcai.train.setup import data
 from tests.nodes import on_nodes
+from tests.train import planned
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -25,7 +26,7 @@ def wines(folder):
 
 
 def options(folder, *flags):
-    return parser.parse(["--data", wines(folder), "--run-dir", str(folder / "run"), "--steps", "2", "--hidden", "4", *flags])
+    return read_options(["--data", wines(folder), "--run-dir", str(folder / "run"), "--steps", "2", "--hidden", "4", *flags])
 
 
 def test_names_of_classes_and_categories_go_into_the_summary_and_every_checkpoint(tmp_path):
@@ -42,7 +43,7 @@ def test_names_of_classes_and_categories_go_into_the_summary_and_every_checkpoin
 
 
 def test_a_run_prints_the_notes_on_its_data_first(tmp_path, capsys):
-    data.prepare(options(tmp_path, "--label-column", "age", "--categorical-columns", "region,kind"), 1)
+    planned.prepare(options(tmp_path, "--label-column", "age", "--categorical-columns", "region,kind"), 1)
     lines = capsys.readouterr().err.splitlines()
     assert "hpcai: wines.csv: 192 rows for training, 48 for testing, 6 features" in lines
     assert "  region   category  2 values: north, south; as given" in lines
@@ -52,11 +53,13 @@ def test_a_run_prints_the_notes_on_its_data_first(tmp_path, capsys):
 def test_the_task_is_passed_on(tmp_path):
     for task, classes in (("classification", 60), ("regression", 0)):
         assert (
-            data.load_local(options(tmp_path, "--label-column", "age", "--ignore-columns", "region,kind", "--task", task)).classes
+            planned.load_local(
+                options(tmp_path, "--label-column", "age", "--ignore-columns", "region,kind", "--task", task)
+            ).classes
             == classes
         )
         np.savez(tmp_path / "a.npz", x=np.eye(20), y=np.arange(20) % 2)
-        dataset = data.load_local(parser.parse(["--data", f"npz:{tmp_path / 'a.npz'}", "--task", task]))
+        dataset = planned.load_local(read_options(["--data", f"npz:{tmp_path / 'a.npz'}", "--task", task]))
         assert (dataset.classes > 0) == (task == "classification")
 
 
@@ -68,12 +71,12 @@ def test_features_that_f16_does_not_hold_are_refused(tmp_path, name):
     flags = ["--data", f"npz:{tmp_path / 'a.npz'}", "--run-dir", str(tmp_path / "run"), "--dtype"]
     arrays[name][3, 1] = -65504
     np.savez(tmp_path / "a.npz", **arrays)
-    data.prepare(parser.parse([*flags, "f16"]), 1)
+    planned.prepare(read_options([*flags, "f16"]), 1)
     arrays[name][3, 1] = -65536
     np.savez(tmp_path / "a.npz", **arrays)
-    data.prepare(parser.parse([*flags, "bf16"]), 1)
+    planned.prepare(read_options([*flags, "bf16"]), 1)
     with pytest.raises(UsageError, match="--dtype f16 holds numbers up to 65,504, but the data have -65536; take bf16 or f32"):
-        data.prepare(parser.parse([*flags, "f16"]), 1)
+        planned.prepare(read_options([*flags, "f16"]), 1)
 
 
 @pytest.mark.parametrize(
@@ -95,16 +98,16 @@ def test_features_that_f16_does_not_hold_are_refused(tmp_path, name):
 )
 def test_options_of_tables_are_for_tables(flags, words):
     with pytest.raises(UsageError, match=words):
-        parser.parse(flags.split())
+        read_options(flags.split())
 
 
 @pytest.mark.parametrize("flags, kind", [("--label-column y", "csv"), ("--model gpt", "text")])
 def test_a_path_without_its_kind_is_given_it_whatever_its_ending_if_there_is_such_a_file(tmp_path, flags, kind):
     (tmp_path / "values").write_text("a,y")
     with pytest.raises(UsageError, match=f"got --data {tmp_path}/values; write --data {kind}:{tmp_path}/values$"):
-        parser.parse([*flags.split(), "--data", f"{tmp_path}/values"])
+        read_options([*flags.split(), "--data", f"{tmp_path}/values"])
     with pytest.raises(UsageError, match="other$"):
-        parser.parse([*flags.split(), "--data", f"{tmp_path}/other"])
+        read_options([*flags.split(), "--data", f"{tmp_path}/other"])
 
 
 def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monkeypatch):
@@ -131,15 +134,15 @@ def test_a_run_goes_on_with_data_as_an_earlier_version_read_them(tmp_path, monke
 def test_sparse_rows_are_read_once_and_held_once_a_node(tmp_path, monkeypatch):
     monkeypatch.setattr(ranks, "SHARED_BYTES", 1)
     (tmp_path / "a.svm").write_text("".join(f"{i % 2} {1 + i}:1 {50 + i % 2}:2\n" for i in range(40)))
-    chosen = parser.parse(["--data", f"svmlight:{tmp_path / 'a.svm'}", "--model", "logistic"])
+    chosen = read_options(["--data", f"svmlight:{tmp_path / 'a.svm'}", "--model", "logistic"])
     readers = []
 
     def program(comm):
-        return data.broadcast_dataset(comm, lambda: readers.append(comm.rank) or data.load_local(chosen)).samples[0]
+        return data.broadcast_dataset(comm, lambda: readers.append(comm.rank) or planned.load_local(chosen)).samples[0]
 
     rows = on_nodes("abab", program)
     assert readers == [0]
-    expected = data.load_local(chosen).samples[0].take(np.arange(32))[0].tolist()
+    expected = planned.load_local(chosen).samples[0].take(np.arange(32))[0].tolist()
     assert [part.take(np.arange(32))[0].tolist() for part in rows] == [expected] * 4
     cells = rows[0].matrix.cells
     assert len(rows[0].frequent.heads) == 40

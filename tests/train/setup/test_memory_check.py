@@ -14,9 +14,10 @@ from hpcai.parallel.mesh import sizes
 from hpcai.strategies.sharded import memory_bytes
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.replica import new_replica
 from hpcai.train.setup import memory_check
 from hpcai.train.setup.data import broadcast_dataset
+from tests.train import planned
+from tests.train.planned import new_replica
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -82,9 +83,10 @@ def test_the_prediction_matches_the_buffers_of_a_rank(tmp_path, text):
                 replica = new_replica(chosen, dataset, comm)
                 kept = memory_bytes(replica.buffers)
                 computed = 0 if replica.buffers.computed is None else replica.buffers.computed.nbytes
-                elements, _, states = memory_check._parameters(chosen, dataset)
+                plan = planned.plan_of(chosen, dataset, comm.size)
+                elements, _, states = memory_check._parameters(plan, dataset)
                 initial = elements / (axes.tp * axes.pp) * 4 if chosen.zero == 3 else 0
-                predicted = memory_check.needed(chosen, elements, 0, axes, states) - initial
+                predicted = memory_check.needed(plan, elements, 0, axes, states) - initial
                 return predicted, kept["parameters"] + kept["gradients"] + kept["optimizer"] + computed
 
             for predicted, kept in threads.run(ranks, program):
@@ -94,9 +96,10 @@ def test_the_prediction_matches_the_buffers_of_a_rank(tmp_path, text):
 def test_ranks_of_a_pool_are_counted_together(tmp_path, monkeypatch):
     """Each of four ranks fits alone, in pairs they fit, all four on one node do not."""
     options = parser.parse(["--hidden", "64", "--run-dir", str(tmp_path / "run"), "--steps", "1"])
-    elements, largest, states = memory_check._parameters(options, sources.digits())
+    plan = planned.plan_of(options, sources.digits(), 4)
+    elements, largest, states = memory_check._parameters(plan, sources.digits())
     assert states == 2
-    rank_bytes = memory_check.needed(options, elements, largest, sizes("", 4), states)
+    rank_bytes = memory_check.needed(plan, elements, largest, sizes("", 4), states)
 
     def where(nodes):
         """threads.run gives ranks no place of their own: they take turns."""
@@ -104,7 +107,7 @@ def test_ranks_of_a_pool_are_counted_together(tmp_path, monkeypatch):
         monkeypatch.setattr(
             memory_check, "pools", lambda: [memory_check.MemoryPool("node n", f"n{next(turn) * nodes // 4}", 3 * rank_bytes)]
         )
-        return threads.run(4, lambda comm: memory_check.require(options, broadcast_dataset(comm, sources.digits), comm))
+        return threads.run(4, lambda comm: memory_check.require(plan, broadcast_dataset(comm, sources.digits), comm))
 
     where(2)
     with pytest.raises(UsageError, match="4 ranks need at least"):

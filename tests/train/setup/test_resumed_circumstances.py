@@ -14,8 +14,8 @@ from hpcai.data import chat
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.export.gpt2 import bytes_tokenizer
 from hpcai.train.checkpoints import identity
-from hpcai.train.options import inherited
 from hpcai.train.options.options import Options
+from hpcai.train.planning import inherited
 from hpcai.train.setup import data
 
 pytest.importorskip("jinja2")
@@ -112,8 +112,8 @@ def test_a_run_of_an_earlier_version_continues_as_it_read_its_data(options, tmp_
 def test_a_run_keeps_the_commit_of_its_base_model(monkeypatch):
     monkeypatch.setattr(inherited, "_resumed_meta", lambda options: {"base": ["owner/model@0123", "owner/model"]})
     options = Options(lora_rank=2, weights="owner/other")
-    assert inherited._with_resumed_base(options, "owner/model").weights == "owner/model@0123"
-    assert inherited._with_resumed_base(options, "owner/other").weights == "owner/other"
+    assert inherited._resumed_base(options, "owner/model") == "owner/model@0123"
+    assert inherited._resumed_base(options, "owner/other") == "owner/other"
 
 
 def test_a_run_resumed_by_its_path_keeps_its_tokenizer(tmp_path):

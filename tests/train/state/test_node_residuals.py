@@ -14,17 +14,15 @@ from hpcai.parallel import stages
 from hpcai.reduce import by_node
 from hpcai.reduce.counting import bytes_between_nodes
 from hpcai.run.saving import Saver
-from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
 from tests.nodes import on_nodes
 from tests.released import runs as released
+from tests.train import planned
+from tests.train.planned import load, new_replica
 from tests.train.state.test_transfer import part_of_the_mean
 from tests.train.test_loop import final, options
 
@@ -53,9 +51,9 @@ def saved_again(hosts, chosen, step, folder):
 
     def program(comm):
         replica = new_replica(chosen, load(chosen, comm), comm)
-        resume.restored(chosen, replica)
+        planned.restored(chosen, replica)
         saver = Saver(comm, storage.open_store(folder), 1, replica.votes)
-        saver.save(ReplicaState(chosen, replica, Progress(step)), step)
+        saver.save(planned.replica_state(chosen, replica, Progress(step)), step)
         saver.close()
 
     on_nodes(hosts, program)

@@ -10,15 +10,14 @@ import pytest
 from hpcai.checkpoint import format, local, naming, storage
 from hpcai.comm import threads
 from hpcai.run.saving import Saver
-from hpcai.train.checkpoints.contents import ReplicaState
 from hpcai.train.history import Progress
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from hpcai.train.state import arrays
 from hpcai.train.state.snapshot import Snapshot
 from hpcai.train.step import train_step
 from tests import device
 from tests.command import end_with_this_process, environment
+from tests.train import planned
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import options
 
 pytestmark = [pytest.mark.usefixtures("clean_environment"), device.only_standin]
@@ -45,12 +44,12 @@ def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp
         saver = Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
         x, y = xp.ones((8, 64), np.float32), xp.zeros(8, np.int64)
         train_step(replica, x, y, 16, 0, 0.1)
-        saver.save(ReplicaState(chosen, replica, Progress(1)), 1)
+        saver.save(planned.replica_state(chosen, replica, Progress(1)), 1)
         assert saver.finish() == ""
 
         xp.cuda.machine.queue_of(replica.snapshot._stream.ptr).give(begin.is_set)
         with device.copies() as recorded:
-            saver.save(ReplicaState(chosen, replica, Progress(2)), 2)
+            saver.save(planned.replica_state(chosen, replica, Progress(2)), 2)
         copied = [(transfer.way, transfer.nbytes) for transfer in recorded if transfer.thread == threading.get_ident()]
         assert sorted(copied) == sorted(("to host", run.values.nbytes) for run in arrays.runs(replica))
         threading.Timer(0.3, begin.set).start()

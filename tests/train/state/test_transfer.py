@@ -7,10 +7,9 @@ from hpcai.comm import threads
 from hpcai.reduce.combine import ErrorFeedbackState, total_residual
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
-from hpcai.train.replica import new_replica
-from hpcai.train.setup.data import load
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
+from tests.train.planned import load, new_replica
 from tests.train.test_loop import options
 
 CODECS = ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16", "dynamiq"]

@@ -16,7 +16,7 @@ from hpcai.parallel.mesh import Sizes
 from hpcai.reduce.verify import Fault
 from hpcai.train import guard, loop, step_functions
 from hpcai.train.options import parser, remarks
-from hpcai.train.state.untrained import UntrainedState
+from hpcai.train.state.untrained import UntrainedRules, UntrainedState
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -194,7 +194,7 @@ def test_a_bundle_that_is_cut_short_is_refused():
         bundle.unpack(bundle.pack({"w": np.zeros((2, 3))})[:-8])
 
 
-def state_of(values, comm, *flags):
+def state_of(values, comm, **rules):
     """Return the untrained state of a model that keeps it in a dict, and whose writes leave no mark."""
     access = StateAccess(
         names=lambda: list(values),
@@ -202,13 +202,13 @@ def state_of(values, comm, *flags):
         write=lambda arrays: values.update({name: array.copy() for name, array in arrays.items()}),
         versions=lambda: dict.fromkeys(values, 0),
     )
-    return UntrainedState(access, {}, parser.parse(list(flags)), comm)
+    return UntrainedState(access, {}, UntrainedRules(**rules), comm)
 
 
 def test_robust_ranks_take_the_median_of_arrays_and_the_most_frequent_serialized_value():
     def program(comm):
         values = {"mean": np.zeros(2), f"extra{SERIALIZED}": np.zeros(1, np.uint8)}
-        state = state_of(values, comm, "--robust", "median")
+        state = state_of(values, comm, is_robust=True)
         values["mean"] = np.array([[1e9, 1], [2, 5], [3, 4]][comm.rank], np.float64)
         values[f"extra{SERIALIZED}"] = np.frombuffer(b"right" if comm.rank else b"odd", np.uint8)
         state.after_step()
@@ -220,7 +220,7 @@ def test_robust_ranks_take_the_median_of_arrays_and_the_most_frequent_serialized
 def test_a_changing_value_is_rank_0s_and_a_flip_between_steps_is_damage():
     def program(comm):
         values = {"mean": np.zeros(2), "fixed": np.zeros(2)}
-        state = state_of(values, comm, "--guard")
+        state = state_of(values, comm, is_guarded=True)
         values["mean"] += comm.rank + 1
         state.after_step()
         shared = values["mean"].tolist()
@@ -233,7 +233,7 @@ def test_a_changing_value_is_rank_0s_and_a_flip_between_steps_is_damage():
 def test_a_private_run_saves_no_value_that_the_model_writes(capsys):
     def program(comm):
         values = {"mean": np.zeros(2), "fixed": np.zeros(2)}
-        state = state_of(values, comm, "--private", "epsilon=3,delta=1e-5")
+        state = state_of(values, comm, is_private=True)
         values["mean"] += 1
         state.after_step()
         return list(state.to_save())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import os
 from collections.abc import Collection
@@ -20,45 +19,42 @@ FREE = ("context", "gelu", "norm", "tied", "architecture")
 """The options of a model that a run may set differently from --weights, as far as the parameters keep their shapes."""
 
 
-def with_shape_of_weights(options: Options, given: Collection[str], longest: int | None = None) -> Options:
-    """Return the options with the model and the sizes of --weights, if that is a language model. given: the user's options.
+def shape_of_weights(options: Options, given: Collection[str], longest: int | None = None) -> dict[str, Any]:
+    """Return by name the model and the sizes of --weights, if that is a language model. given: the user's options.
 
     longest: limits the context. With a shorter --context the model keeps its positions. Raises: UsageError, CheckpointError.
     """
     if options.weights is None or options.model not in (None, *table.LANGUAGE):
-        return options
-    options = _with_resumed_base(options, options.weights)
-    assert options.weights is not None
+        return {}
+    weights = _resumed_base(options, options.weights)
     try:
-        meta = finding.newest(options.weights).meta
+        meta = finding.newest(weights).meta
     except (CheckpointError, OSError):
         if continued := _without_weights(options, given):
             return continued
-        if hub.is_name(options.weights) or hub.folder_of(options.weights):
+        if hub.is_name(weights) or hub.folder_of(weights):
             raise
-        return options  # the start of the run reports the error, unless the run resumes without --weights
+        return {"weights": weights}  # the start of the run reports the error, unless the run resumes without --weights
     identity = meta["identity"]
     if identity["model"] not in table.LANGUAGE or meta.get("inputs", {}).get("own_model"):
-        return options
+        return {"weights": weights}
     stored = {name: identity[name] for name in ("model", *table.MODELS[identity["model"]].options) if name in identity}
     for name in ("dropout", *["gelu"] * ("config" not in meta.get("inputs", {}))):  # as in runs of earlier versions
         stored.pop(name, None)
     chosen = {name: getattr(options, name) for name in stored if name in given and getattr(options, name) is not None}
     for name, value in chosen.items():
         if name not in FREE and stored[name] not in (None, value):
-            raise UsageError(f"--weights {options.weights} has {flag(name)} {stored[name]}, got {value}; leave the option out")
+            raise UsageError(f"--weights {weights} has {flag(name)} {stored[name]}, got {value}; leave the option out")
     values, positions = stored | chosen, table.longest_sequence(identity)
     if "architecture" in chosen:
         values["architecture"] = merged_architecture(stored.get("architecture"), chosen["architecture"])
     values["context"] = min(values["context"], longest or values["context"])
     if values["context"] > positions and "config" in meta.get("inputs", {}):
-        raise UsageError(
-            f"expected a --context of at most {positions}, as --weights {options.weights} has, got {options.context}"
-        )
+        raise UsageError(f"expected a --context of at most {positions}, as --weights {weights} has, got {options.context}")
     architecture = values.get("architecture") or options.architecture
     if values["context"] < positions and not Architecture.from_json(architecture).positions:
         values["architecture"] = merged_architecture(architecture, json.dumps({"positions": positions}))
-    return dataclasses.replace(options, **values)
+    return values | {"weights": weights}
 
 
 def _resumed_meta(options: Options) -> dict[str, Any]:
@@ -74,32 +70,32 @@ def _resumed_meta(options: Options) -> dict[str, Any]:
         return {}
 
 
-def _with_resumed_base(options: Options, weights: str) -> Options:
-    """Return the options of a resumed LoRA run with the place of its base model, if --weights means that model.
+def _resumed_base(options: Options, weights: str) -> str:
+    """Return the place of a resumed LoRA run's base model, if --weights means that model; else `weights`.
 
     A relative path depends on the working folder, and a name on the hub on the day.
     """
     places = _resumed_meta(options).get("base") if options.lora_rank else None
     if not places:
-        return options
+        return weights
     is_same_name = places[0].startswith(f"{weights}@")
     is_elsewhere = not os.path.exists(weights) and "://" not in weights and os.path.isabs(places[0])
     if is_same_name or (is_elsewhere and Path(weights).name in Path(places[0]).parts and os.path.exists(places[0])):
-        return dataclasses.replace(options, weights=places[0])
-    return options
+        return str(places[0])
+    return weights
 
 
-def _without_weights(options: Options, given: Collection[str]) -> Options | None:
-    """Return the options of a resumed run whose --weights are gone, with all that the run once took from them.
+def _without_weights(options: Options, given: Collection[str]) -> dict[str, Any]:
+    """Return all that a resumed run once took from --weights that are gone now.
 
-    None if there is no checkpoint of a language model to resume, or if it holds only adapters.
+    Empty if there is no checkpoint of a language model to resume, or if it holds only adapters.
     """
     meta = {} if options.lora_rank else _resumed_meta(options)
     earlier = (meta.get("provenance") or {}).get("options")
     if not earlier or (model := meta["identity"]["model"]) not in table.LANGUAGE:
-        return None
+        return {}
     names = {"model", *table.MODELS[model].options, *FINE_TUNING} - {"dropout", *given}
     if "steps" in given:
         names.discard("epochs")
     values = {name: earlier[name] for name in names if name in earlier}
-    return dataclasses.replace(options, weights=None, auto_options=(), **values)
+    return values | {"weights": None, "auto_options": ()}

@@ -15,11 +15,10 @@ from hpcai.data import conversations, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, DataError
 from hpcai.parallel.mesh import sizes
-from hpcai.train.builders import parts
-from hpcai.train.checkpoints import resume
-from hpcai.train.options import inherited
+from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.options.compatibility import fine_tunes, spelled
 from hpcai.train.options.options import FINE_TUNING, LORA_LR, Options
+from hpcai.train.planning import from_options, inherited
 
 MICRO_BATCH_TOKENS = 1024
 """The most tokens of a micro-batch, unless one window has more. Larger products are hardly faster, and take more memory."""
@@ -37,17 +36,19 @@ WARMUP_FRACTION = 0.1
 """The part of a run's steps over which the learning rate rises, up to FINE_TUNING's number of steps."""
 
 
-def with_fitting_context(options: Options, load: Callable[[Options], Dataset]) -> Options:
-    """Return the options with a shorter default context for a small file. No conversation is cut for that. Runs on one rank."""
+def fitting_context(options: Options, origins: Origins, load: Callable[[Options], Dataset]) -> dict[str, Any]:
+    """Choose a shorter default context for a small file, and the architecture with it. No conversation is cut. On one rank."""
     if "context" not in (options.auto_options or ()) or ":" not in options.data:
-        return options
+        return {}
     with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
-        if context := resume.resumed_meta(options).get("identity", {}).get("context"):
-            return inherited.with_shape_of_weights(options, inherited.FREE, context)
+        if context := origins.resumed_meta.get("identity", {}).get("context"):
+            return _limited(options, context)
     path = sources.place_of(options.data, options.data_dir)
     if sources.is_loaded(options.data) or not os.path.isfile(path) or os.path.getsize(path) > SMALL_FILE_BYTES:
-        return options
-    is_chat, chosen, tried = sources.is_chat(options.data), options, options
+        return {}
+    is_chat = sources.is_chat(options.data)
+    chosen: dict[str, Any] = {}
+    tried = options
     while True:
         try:
             dataset = load(tried)
@@ -55,13 +56,19 @@ def with_fitting_context(options: Options, load: Callable[[Options], Dataset]) -
             dataset = None
         if is_chat and (dataset is None or any(conversations.TOO_LONG in warning for warning in dataset.warnings)):
             return chosen
-        chosen = tried
+        chosen = {"context": tried.context, "architecture": tried.architecture}
         if (dataset is not None and dataset.train_samples >= FEW_WINDOWS) or tried.context // 2 < MIN_CONTEXT:
             return chosen
-        tried = inherited.with_shape_of_weights(tried, inherited.FREE, tried.context // 2)
+        tried = dataclasses.replace(tried, **_limited(tried, tried.context // 2))
 
 
-def defaults(options: Options, ranks: int, dataset: Dataset | None = None) -> dict[str, Any]:
+def _limited(options: Options, longest: int) -> dict[str, Any]:
+    """Return a context of at most this length, and an architecture that keeps the positions of --weights."""
+    shape = inherited.shape_of_weights(options, inherited.FREE, longest)
+    return {name: shape[name] for name in ("context", "architecture") if name in shape}
+
+
+def defaults(options: Options, origins: Origins, ranks: int, dataset: Dataset | None = None) -> dict[str, Any]:
     """Return the defaults by name; none if the run does not fine-tune. Runs on one rank.
 
     Without the data set the values are good enough to check the options, before the data are read.
@@ -79,14 +86,13 @@ def defaults(options: Options, ranks: int, dataset: Dataset | None = None) -> di
         step = axes.dp * options.micro_batches  # a rank needs a sample for each micro-batch
         if options.micro_batches > 1 or values["batch"] < step:
             values["batch"] = -(-values["batch"] // step) * step
-        with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
-            values["batch"] = resume.resumed_meta(options).get("identity", values)["batch"]
+        values["batch"] = origins.readable_resumed_meta().get("identity", values)["batch"]
     windows, uneven = divmod(values.get("batch", options.batch), axes.dp)
     if "micro_batches" in values and windows and not uneven:
         most = 1 if axes.pp > 1 else max(1, MICRO_BATCH_TOKENS // options.context)
         values["micro_batches"] = windows // max(size for size in range(1, most + 1) if windows % size == 0)
     if "lr_warmup_steps" in values and dataset is not None:
-        steps = parts.total_steps(dataclasses.replace(options, **values), dataset)
+        steps = from_options.total_steps(dataclasses.replace(options, **values), dataset)
         values["lr_warmup_steps"] = min(values["lr_warmup_steps"], int(WARMUP_FRACTION * steps))
     return values
 

@@ -3,41 +3,36 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 from typing import Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.errors import CheckpointError
-from hpcai.train.checkpoints import resume
-from hpcai.train.options import compatibility
+from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.options.options import Options
 
 
-def resolve(options: Options, comm: Communicator) -> Options:
-    """Return the options, with --prune keep and the earlier run's arrays if a pruned run is resumed without a fraction to prune.
+def choose(options: Options, origins: Origins, comm: Communicator) -> dict[str, Any]:
+    """Choose --prune keep and the earlier run's arrays if a pruned run is resumed without a fraction to prune.
 
     With --weights the zeros are trained again, unless --prune is given. Rank 0 prints on stderr what happens to the zeros if the
     user gave no --prune. Collective.
-    Raises: UsageError if the other options do not work with --prune.
     """
     if options.prune not in (None, "keep"):
-        return options
-    before, notice = comm.on_root(lambda: _inspect_checkpoint(options))
+        return {}
+    before, notice = comm.on_root(lambda: _inspect_checkpoint(origins))
     if notice and options.prune is None and comm.rank == 0:
         log.notice(notice)
     if before.get("prune") is None:
-        return options
+        return {}
     arrays = options.prune_arrays or tuple(before.get("prune_arrays") or ())
-    chosen = dataclasses.replace(options, prune="keep", prune_arrays=arrays)
-    compatibility.check(chosen)
-    return chosen
+    return {"prune": "keep", "prune_arrays": arrays}
 
 
-def _inspect_checkpoint(options: Options) -> tuple[dict[str, Any], str]:
+def _inspect_checkpoint(origins: Origins) -> tuple[dict[str, Any], str]:
     """Return the options of the resumed run ({} if there is none), and a notice about zeros ("" if there are few)."""
-    if meta := resume.resumed_meta(options):
+    if meta := origins.resumed_meta:
         before = meta.get("options") or {}
         if before.get("prune") is None:
             return before, ""
@@ -45,10 +40,10 @@ def _inspect_checkpoint(options: Options) -> tuple[dict[str, Any], str]:
             f"the run that is resumed has --prune {before['prune']}, so its weights that are 0 stay 0, as with --prune keep; "
             "to train them too, begin a run with --weights"
         )
-    if options.weights is not None:
+    if origins.weights is not None:
         with contextlib.suppress(CheckpointError, OSError):  # the start of the run reports these
-            if fraction := _zero_fraction(options.weights):
-                return {}, f"{fraction:.0%} of the weights in {options.weights} are 0 and learn again; --prune keep keeps them 0"
+            if fraction := _zero_fraction(origins.weights):
+                return {}, f"{fraction:.0%} of the weights in {origins.weights} are 0 and learn again; --prune keep keeps them 0"
     return {}, ""
 
 

@@ -1,0 +1,77 @@
+"""The checkpoints from which a run takes something: the one that it resumes, and those of --weights and --teacher."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from typing import Any
+
+from hpcai.checkpoint import finding, naming
+from hpcai.checkpoint.format import CheckpointReader
+from hpcai.errors import CheckpointError
+from hpcai.run.folder import RunFolder
+
+
+@dataclasses.dataclass(frozen=True)
+class Origins:
+    """The places of these checkpoints. The resumed one is opened once, on the rank that asks for it."""
+
+    folder: RunFolder
+    weights: str | None = None
+    teacher: str | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Origins, (self.folder, self.weights, self.teacher)
+
+    @functools.cached_property
+    def resumed(self) -> CheckpointReader | None:
+        """The checkpoint that the run resumes; None if there is none that it could resume. Raises: CheckpointError, OSError."""
+        reader = self.folder.newest()
+        return reader if reader is not None and reader.kind == "training" else None
+
+    @property
+    def resumed_path(self) -> str:
+        """The path of `resumed`; empty if there is none."""
+        return "" if self.resumed is None else self.resumed.path
+
+    @property
+    def resumed_meta(self) -> dict[str, Any]:
+        """The metadata of `resumed`; empty if there is none."""
+        return {} if self.resumed is None else self.resumed.meta
+
+    def readable_resumed_meta(self) -> dict[str, Any]:
+        """Return `resumed_meta`; empty after an error, which is reported when the checkpoint is read."""
+        try:
+            return self.resumed_meta
+        except (CheckpointError, OSError):
+            return {}
+
+    @property
+    def parent(self) -> str | None:
+        """The place of --weights, else of --teacher."""
+        return self.weights or self.teacher
+
+    def readable_parent_meta(self) -> dict[str, Any]:
+        """Return the metadata of `parent`; empty if there is none, or after an error, as above."""
+        try:
+            return finding.newest(self.parent).meta if self.parent else {}
+        except (CheckpointError, OSError):
+            return {}
+
+    def has_checkpoints(self) -> bool:
+        """Return whether --resume names any checkpoint, even a broken one."""
+        if self.folder.resume == "never":
+            return False
+        try:
+            store, name = self.folder.resumed()
+            return bool(name or store.names())
+        except (CheckpointError, OSError):
+            return True  # opening the run reports the error
+
+    def refresh(self) -> None:
+        """Forget `resumed` unless it is still the newest. Another job may have written one while this one waited for the lock."""
+        if (reader := vars(self).get("resumed")) is not None:
+            store, name = self.folder.resumed()
+            if name or store.names()[-1:] == [naming.name_of(reader.step)]:
+                return
+        vars(self).pop("resumed", None)

@@ -1,0 +1,82 @@
+"""The defaults that depend on other options."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+from typing import Any
+
+from hpcai.data import sources
+from hpcai.optim.optimizers import OPTIMIZERS
+from hpcai.strategies import named as strategies
+from hpcai.train.options import compatibility, own_name
+from hpcai.train.options.options import FINE_TUNING, OWN_LR, SMALL_TABLE, Options
+
+
+@dataclasses.dataclass(frozen=True)
+class PendingOptions(Options):
+    """Options whose defaults and checks wait until planning/files.py has looked at --weights and at the path of --data."""
+
+    given: frozenset[str] = frozenset()
+
+
+def filled_or_pending(options: Options, given: Collection[str]) -> Options:
+    """Return the checked options with their defaults, if no file decides these. Does no I/O. Raises: UsageError.
+
+    given: the names of the options that the user gave.
+    """
+    if options.weights is not None or _may_be_any_kind(options.data):
+        return PendingOptions(**vars(options), given=frozenset(given))
+    return filled(options, given)
+
+
+def _may_be_any_kind(data: str) -> bool:
+    """Return whether --data lacks its kind, and the text alone does not tell it: a path with a slash may be a folder."""
+    if own_name.is_own(data) or data in sources.SOURCES or ":" in data:
+        return False
+    return "/" in data or not sources.with_kind(data)
+
+
+def filled(options: Options, given: Collection[str]) -> Options:
+    """Return the checked options with their defaults. They must have the shape of --weights already. Raises: UsageError."""
+    data = options.data
+    if not own_name.is_own(data):
+        data = sources.with_kind(data) or data
+    model = options.model or {"text": "gpt", "sparse": "logistic"}.get(sources.form_of(data) or "", "mlp")
+    options = dataclasses.replace(options, data=data, model=model)
+    mirrors_shards = options.elastic != "never" and strategies.shards(options.strategy, options.zero)
+    computed = {
+        "auto_options": _auto_options(options, model, given),
+        "epochs": 20 if options.steps is None else None,
+        "lr": lr_of(options.optimizer),
+        "redundancy": int(mirrors_shards),
+        "pipeline_chunks": 2 if options.pipeline_schedule == "interleaved" else 1,
+        "run_dir": f"runs/{own_name.short_name(data)}-{own_name.short_name(model)}",
+    }
+    missing: dict[str, Any] = {name: default for name, default in computed.items() if getattr(options, name) is None}
+    options = dataclasses.replace(options, **missing)
+    compatibility.check(options)
+    return options
+
+
+def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple[str, ...]:
+    """Return the options that get other defaults if the data turn out to be a small table, or for fine-tuning."""
+    if compatibility.fine_tunes(options):
+        fixed = {*given, *["epochs"] * ("steps" in given), *["lr"] * (options.optimizer not in ("adam", "adamw"))}
+        if options.strategy != "sync" or options.private or options.compress == "reproducible":
+            fixed |= {"clip_norm", "micro_batches"}
+        return tuple(name for name in FINE_TUNING if name not in fixed)
+    if model not in ("mlp", "softmax") or not (sources.form_of(options.data) == "table" or own_name.is_own(options.data)):
+        return ()
+    fixed = set(given) if model == "mlp" else {*given, "hidden"}
+    if fixed & {"epochs", "steps", "patience"}:  # the user decides when the run ends
+        fixed |= {"validation", "patience", "epochs", "weight_decay"}
+    if options.optimizer != "adam" or options.loss_reduction != "mean":
+        fixed.add("weight_decay")
+    return tuple(name for name in SMALL_TABLE if name not in fixed)
+
+
+def lr_of(optimizer: str) -> float:
+    """Return an optimizer's default learning rate."""
+    row = OPTIMIZERS.get(optimizer)
+    return OWN_LR if row is None else float(row.options["lr"])

@@ -1,0 +1,42 @@
+"""The options of a run as its checkpoints, events and summary record them."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+from hpcai.parallel.mesh import Sizes
+from hpcai.train.options import rank_limits, remarks
+from hpcai.train.options.options import Options
+
+
+@dataclasses.dataclass(frozen=True)
+class OptionsRecord:
+    """The options with all that was decided for them, to be stored, compared and described. No step depends on them."""
+
+    options: Options
+
+    def by_name(self) -> dict[str, Any]:
+        """Return all options."""
+        return dataclasses.asdict(self.options)
+
+    def value(self, name: str) -> Any:
+        """Return an option for a manifest, by its present or earlier name."""
+        return getattr(self.options, name)
+
+    def affecting_results(self) -> dict[str, Any]:
+        """Return the options that a checkpoint stores for `changes_since`, as JSON values."""
+        return remarks.recorded(self.options)
+
+    def changes_since(self, stored: Any) -> str:
+        """Describe the differences from a checkpoint's `affecting_results`, to be appended to a message."""
+        return remarks.changed(stored, self.options)
+
+    def warn_of_rank_limits(self, dp: int) -> None:
+        """Warn of the options that may be slow on so many data-parallel ranks."""
+        rank_limits.warn(self.options, dp)
+
+    def remarks(self, axes: Sizes, samples: int, per_epoch: int, total: int, validates: bool, arrays: Sequence[str]) -> list[str]:
+        """Return the lines of `remarks.at_start`."""
+        return remarks.at_start(self.options, axes, samples, per_epoch, total, validates, arrays)

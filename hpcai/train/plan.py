@@ -1,0 +1,62 @@
+"""The plan of a run: all its settings, resolved and immutable, in small groups. planning/ makes it from the options."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from hpcai.parallel.mesh import Sizes
+from hpcai.strategies.wrappers.pruned import PruningPlan
+from hpcai.train import groups
+from hpcai.train.checkpoints.origins import Origins
+from hpcai.train.options.record import OptionsRecord
+
+
+class TrainingPlan(NamedTuple):
+    """Only functions that compose a run take the whole plan; tests/train/planning/test_layers.py lists their files.
+
+    A group that is None belongs to a feature that the run does not use.
+    privacy: the values of --private by name.
+    """
+
+    origins: Origins
+    data: groups.DataSettings
+    batching: groups.Batching
+    total_steps: int
+
+    model: groups.ModelSettings
+    lora: groups.LoraSettings | None
+    teacher: groups.TeacherSettings | None
+    compute: groups.Compute
+
+    optimizer: groups.OptimizerSettings
+    lr: groups.LearningRate
+    pruning: PruningPlan | None
+    privacy: Mapping[str, float] | None
+
+    parallelism: groups.Parallelism
+    reduction: groups.Reduction
+    strategy: groups.StrategySettings
+    compression: groups.Compression
+
+    robust: groups.RobustSettings | None
+    guard: groups.GuardSettings | None
+    failures: groups.Failures
+
+    checkpointing: groups.Checkpointing
+    early_stopping: groups.EarlyStopping
+    outputs: groups.Outputs
+    reports: groups.ReportSettings
+    text_sample: groups.TextSample | None
+    record: OptionsRecord
+
+    def for_ranks(self, ranks: int) -> TrainingPlan:
+        """Return the plan for so many data-parallel ranks. One of them at least is a worker, and a single one needs no server."""
+        plan = self._replace(parallelism=self.parallelism._replace(axes=Sizes(dp=ranks)))
+        if not self.strategy.has_servers:
+            return plan
+        if ranks == 1:
+            failures = self.failures._replace(mirrors_shards=False)
+            return plan._replace(strategy=groups.StrategySettings("sync", {}), failures=failures)
+        servers = min(self.strategy.values["servers"], ranks - 1)
+        return plan._replace(strategy=self.strategy._replace(values={**self.strategy.values, "servers": servers}))
