@@ -27,6 +27,9 @@ from hpcai.run.tracked.tree import StateNode
 
 ByteRange = tuple[int, int]
 
+PIECE_BYTES = 1 << 26
+"""No broadcast is longer, so that no rank waits long enough to count as stalled."""
+
 
 class DealtBytes:
     """An array of a checkpoint in equal portions, each on one rank. Making it is not collective, and raises BrokenCheckpoint."""
@@ -95,7 +98,7 @@ class DealtBytes:
         """Yield holder, start and stop of the pieces of a range."""
         while start < stop:
             portion = start // self._portion
-            end = min(stop, (portion + 1) * self._portion)
+            end = min(stop, (portion + 1) * self._portion, start + PIECE_BYTES)
             yield self._holder(portion), start, end
             start = end
 

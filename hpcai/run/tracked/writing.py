@@ -1,4 +1,4 @@
-"""Lays out the tracked names in the two arrays of bytes of a checkpoint. docs/notes/checkpoints.md describes them."""
+"""Lays out the tracked names in the two arrays of bytes of a checkpoint. docs/notes/training.md describes them."""
 
 from __future__ import annotations
 

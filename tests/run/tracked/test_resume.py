@@ -104,6 +104,7 @@ def nodes(request, monkeypatch):
     if request.param == "nodes":
         monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
         monkeypatch.setattr(reading, "MIN_PORTION_BYTES", 100)
+        monkeypatch.setattr(reading, "PIECE_BYTES", 300)
 
 
 def cut(whole, axis, comm):

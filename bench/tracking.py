@@ -1,0 +1,55 @@
+"""What tracked state costs: the copy before each step of an elastic `Run.repeat`, and the part of a checkpoint for which steps wait.
+
+    mpirun -n 2 python -m bench.tracking
+
+Each is compared with one copy of the same arrays, in interleaved rounds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+
+import numpy as np
+
+import hpcai
+from bench.harness import interleaved, machine
+from hpcai.comm.communicator import Communicator
+from hpcai.run.tracked.state import TrackedState
+
+SIZES = ((100, 100_000), (1_000, 10_000), (10_000, 1_000))
+"""The number of arrays, and the elements of each."""
+
+
+def seconds(comm: Communicator, leaves: int, elements: int, rounds: int) -> dict[str, float]:
+    """Return the median time of each side."""
+    params = {f"layer{i}": np.ones(elements, np.float32) for i in range(leaves)}
+    copies = {name: x.copy() for name, x in params.items()}
+    state = TrackedState(comm, lambda read: None)
+    state.add({"params": params})
+    state.seal()
+
+    def copy() -> None:
+        for name, x in params.items():
+            copies[name][...] = x
+
+    sides = {"copy": copy, "remember": state.remember, "capture": lambda: state.capture(0)}
+    return {side: statistics.median(times) for side, times in interleaved(comm, sides, rounds, 1).items()}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="bench.tracking", description=__doc__.splitlines()[0])
+    parser.add_argument("--rounds", type=int, default=9)
+    arguments = parser.parse_args()
+    comm = hpcai.init()
+    lines = [f"{comm.size} ranks, f32. {machine(comm)}.\n", "| arrays | one copy | remember | capture |", "|---|---|---|---|"]
+    for leaves, elements in SIZES:
+        times = seconds(comm, leaves, elements, arguments.rounds)
+        cells = [f"{1e3 * time:.1f} ms ({time / times['copy']:.1f}x)" for time in times.values()]
+        lines.append(f"| {leaves:,} of {elements:,} | {' | '.join(cells)} |")
+    if comm.rank == 0:
+        print("\n".join(lines))
+
+
+if __name__ == "__main__":
+    main()
