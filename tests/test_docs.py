@@ -56,7 +56,6 @@ INNER = {
     "nn.layers.supports_16_bits",
     "nn.tf32.with_tf32",
     "nn.table.build",
-    "nn.table.rebuild",
     "compress.blockwise.blockwise",
     "optim.movement.with_movement",
     "reduce.reducer.in_default_float_mode",

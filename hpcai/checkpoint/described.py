@@ -155,10 +155,19 @@ class StoredMesh(NamedTuple):
     pp: int
 
 
+class StoredBuckets(NamedTuple):
+    """The size of a run's buckets, and the layout of its ranks on nodes, in words."""
+
+    nbytes: int
+    layout: str
+
+
 class RunMetadata(NamedTuple):
     """The run that wrote a checkpoint. A model without a run has one rank, and nothing in the other fields.
 
     parents: the checkpoints from which this one was made, each with `relation`, `digest` and `path`.
+    cut: the first group of layers of each pipeline stage, and its end; empty without a pipeline.
+    buckets: how the gradient was cut; None in versions that did not record it.
     base_places: of a LoRA run, where its base model was; see adapters.places_of.
     provenance: all options, the versions of packages, the code's commit, the machine and the user.
     data: the fingerprint of the data set.
@@ -168,6 +177,8 @@ class RunMetadata(NamedTuple):
     ranks: int
     mesh: StoredMesh
     parents: tuple[dict[str, Any], ...]
+    cut: Sequence[Sequence[int]]
+    buckets: StoredBuckets | None
     base_places: tuple[str, ...]
     provenance: Mapping[str, Any]
     data: dict[str, Any] | None
@@ -181,6 +192,8 @@ class RunMetadata(NamedTuple):
             ranks=ranks,
             mesh=StoredMesh(**meta["mesh"]) if "mesh" in meta else StoredMesh(ranks, 1, 1),
             parents=tuple(meta.get("parents") or ()),
+            cut=meta.get("cut") or (),
+            buckets=StoredBuckets(meta["buckets"]["bytes"], meta["buckets"]["layout"]) if "buckets" in meta else None,
             base_places=tuple(meta.get("base") or ()),
             provenance=meta.get("provenance") or {},
             data=meta.get("data"),

@@ -17,7 +17,7 @@ from hpcai.nn import gpt, llama, models, residual_net, sparse
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
-from hpcai.nn.transformer import BYTE_TOKENS, Architecture, Family, Transformer
+from hpcai.nn.transformer import BYTE_TOKENS, Family, Transformer
 
 Inputs = tuple[int, ...]
 
@@ -168,22 +168,6 @@ class ModelSpec(NamedTuple):
 def build(options: Any, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1) -> Model:
     """Return the model that `options.model` names; see ModelSpec. Raises: UsageError."""
     return ModelSpec.from_options(options).build(inputs, classes, split, targets)
-
-
-def rebuild(identity: Mapping[str, Any], inputs: Mapping[str, Any], split: Split = WHOLE) -> Model:
-    """Return the model of a checkpoint, from the `identity` and `inputs` that it stores. Raises: UsageError."""
-    spec = ModelSpec.from_settings(identity["model"], identity, identity["seed"])
-    return spec.build(input_shape(inputs), inputs["classes"], split, inputs.get("targets", 1))
-
-
-def input_shape(inputs: Mapping[str, Any]) -> Inputs:
-    """Return the shape for which a model is built: a sample's, or (features,) for sparse samples. inputs: Dataset.inputs."""
-    return (inputs["features"],) if inputs["features"] else tuple(inputs["shape"])
-
-
-def longest_sequence(identity: Mapping[str, Any]) -> int:
-    """Return how many positions a language model has. Fine-tuning with a shorter context does not reduce them."""
-    return max(int(identity["context"]), Architecture.from_json(identity.get("architecture")).positions)
 
 
 LANGUAGE = ("gpt", "llama")

@@ -73,12 +73,12 @@ def load(path: str | Path) -> Saved:
     """
     source = finding.newest(str(path))
     checkpoint = format.content(source)
-    layout = arena.layout({key: tuple(shape) for key, shape in checkpoint.meta["identity"]["parameters"]})
-    is_lora = "base" in checkpoint.meta["identity"]
-    parameters = weights.arrays_of(source) if is_lora else arena.views(checkpoint.arrays["params"], layout)
+    described = source.described
+    layout = arena.layout(described.shapes)
+    parameters = weights.arrays_of(source) if described.adapters else arena.views(checkpoint.arrays["params"], layout)
     if "levels" in checkpoint.arrays:
         levels = weights.levels_of(checkpoint.meta, checkpoint.arrays["levels"])
-        parameters = quantised.dequantise_all(parameters | levels, checkpoint.meta["identity"].get("group", 0))
+        parameters = quantised.dequantise_all(parameters | levels, described.group)
     if bundle.UNTRAINED in checkpoint.arrays:
         parameters = untrained.ParametersWithState(parameters, bundle.unpack(checkpoint.arrays[bundle.UNTRAINED]))
     states = {key.partition(".")[2]: flat for key, flat in checkpoint.arrays.items() if key.startswith("optimizer.")}

@@ -19,6 +19,7 @@ from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.parallel.mesh import Sizes
 from hpcai.run.sinks import Monitoring
 from hpcai.strategies import named as strategies
+from hpcai.train.options.own_name import OwnObject
 
 
 class LoaderSettings(NamedTuple):
@@ -36,6 +37,7 @@ class DataSettings(NamedTuple):
     """Which samples a run reads, and how.
 
     source: as for --data.
+    own: the user's own data, if they are that.
     folder: of data files; None: the default.
     tokenizer: the path that the user gave, if any.
     reading: what the options say about columns, windows and the split.
@@ -45,6 +47,7 @@ class DataSettings(NamedTuple):
     """
 
     source: str
+    own: OwnObject | None
     folder: str | None
     tokenizer: str | None
     reading: DataOptions
@@ -67,12 +70,13 @@ class ModelSettings(NamedTuple):
     """The model, before its data are known.
 
     name: as for --model.
-    builtin: None for a user's own model.
+    builtin, own: a built-in model or the user's own; the other is None.
     is_private: whether a user's function may see only the test samples.
     """
 
     name: str
     builtin: ModelSpec | None
+    own: OwnObject | None
     seed: int
     has_class_weights: bool
     is_private: bool
@@ -149,10 +153,15 @@ class OptimizerSettings(NamedTuple):
     """
 
     name: str
-    is_own: bool
+    own: OwnObject | None
     values: Mapping[str, Any]
     clip_norm: float
     tracks_movement: bool
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the user supplies the optimizer."""
+        return self.own is not None
 
 
 class LearningRate(NamedTuple):

@@ -117,9 +117,12 @@ def _identity(
         return running
     chosen = settings.adapters
     identity = {"lora_rank": chosen.rank, "lora_alpha": chosen.alpha, "lora_targets": list(chosen.targets)}
-    resumed = origins.resumed_meta.get("identity", {})
-    if "base" in resumed and source.has_digest(resumed["base"]):
-        return identity | {name: resumed[name] for name in ("base", "lora_tokens") if name in resumed}
+    resumed = origins.resumed.described.adapters if origins.resumed else None
+    if resumed is not None and source.has_digest(resumed.base_digest):
+        identity["base"] = resumed.base_digest
+        if resumed.tokens:
+            identity["lora_tokens"] = list(resumed.tokens)
+        return identity
     identity["base"] = source.digest
     if tokens := new_tokens.find(source, settings.tokenizer, dataset):
         identity["lora_tokens"] = list(tokens)

@@ -45,7 +45,7 @@ def find(base: CheckpointReader, tokenizer: str | None, dataset: Dataset) -> dic
     if not len(candidates):
         return {}
     is_new = np.zeros(len(candidates), bool)
-    for name, _ in adapters.merged_identity(base)["parameters"]:
+    for name in adapters.merged_model(base).shapes:
         if name in adapters.TOKEN_MATRICES:
             is_new |= are_untrained(adapters.merged_array(base, name), candidates)
     return {token: added[token] for token in candidates[is_new].tolist()}

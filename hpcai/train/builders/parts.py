@@ -9,12 +9,13 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.checkpoint.described import ModelInputs
 from hpcai.comm import votes
 from hpcai.compress.codec import Codec
 from hpcai.core.arena import Layout
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
-from hpcai.nn import models, packed, table
+from hpcai.nn import models, packed
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
 from hpcai.optim import schedules
@@ -111,16 +112,17 @@ def build_model(settings: ModelSettings, dataset: Dataset, split: Split = WHOLE)
 
 def _build_model(settings: ModelSettings, dataset: Dataset, split: Split) -> Model:
     if settings.builtin is not None:
-        return settings.builtin.build(table.input_shape(dataset.inputs), dataset.classes, split, dataset.outputs)
+        return settings.builtin.build(ModelInputs.parse(dataset.inputs).model_shape, dataset.classes, split, dataset.outputs)
     if settings.is_private:  # the user's function must not learn from the training samples
         dataset = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)
-    return models.with_seed(user_objects.model(settings.name, dataset), settings.seed)
+    assert settings.own is not None
+    return models.with_seed(user_objects.model(settings.own, dataset), settings.seed)
 
 
 def build_optimizer(settings: OptimizerSettings, model: Model, xp: Any = np) -> Optimizer:
     """Return the optimizer. xp: the library of the run's arrays."""
-    if settings.is_own:
-        optimizer = user_objects.optimizer(settings.name, model, xp)
+    if settings.own is not None:
+        optimizer = user_objects.optimizer(settings.own, model, xp)
     else:
         optimizer = OPTIMIZERS[settings.name].make(model.layout, **settings.values)
     return with_movement(optimizer) if settings.tracks_movement else optimizer

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.checkpoint import finding, privacy, weights
+from hpcai.checkpoint.described import StoredModel
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena, strict_json
 from hpcai.core.xp import Array, to_library
@@ -69,13 +70,13 @@ def with_teacher(
     path = settings.path
     read_on_root: list[Array] = []
 
-    def read() -> tuple[dict[str, Any], dict[str, Any], dict[str, str]]:
+    def read() -> tuple[StoredModel, dict[str, str]]:
         checkpoint = weights.read(path, older.completed)
-        read_on_root.append(_flat(table.rebuild(checkpoint.identity, checkpoint.inputs), checkpoint.arrays, dtype))
-        return checkpoint.identity, checkpoint.inputs, privacy.parent("distil", finding.newest(checkpoint.path))
+        read_on_root.append(_flat(checkpoint.described.build(), checkpoint.arrays, dtype))
+        return checkpoint.described, privacy.parent("distil", finding.newest(checkpoint.path))
 
-    identity, inputs, parent = comm.on_root(read)
-    model = table.rebuild(identity, inputs)
+    described, parent = comm.on_root(read)
+    model = described.build()
     flat = read_on_root.pop() if comm.rank == 0 else np.empty(model.layout.size, dtype)
     flat = to_library(comm.broadcast(flat), xp)
     params = models.per_layer(model, flat)

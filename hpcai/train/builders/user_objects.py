@@ -34,7 +34,7 @@ from hpcai.nn.external import TOLERANCE, called_with, difference, is_external, i
 from hpcai.nn.models import Model, caches, forward, per_layer
 from hpcai.ops.signature import is_array
 from hpcai.optim.optimizers import Optimizer
-from hpcai.train.options.own_name import NAME, UserObject, short_name
+from hpcai.train.options.own_name import NAME, OwnObject, short_name
 
 _ALIAS = "hpcai_own_"
 """The prefix of the names of modules that are read from a file."""
@@ -57,10 +57,10 @@ STATE_NAME = re.compile("[a-z][a-z0-9_]{0,99}")
 """Valid names of optimizer state in checkpoints (see manifest.schema.json)."""
 
 
-def model(name: str, data: Dataset) -> Model:
-    """Return the model of that name, for this data. Raises: UsageError."""
-    flag = f"--model {name}"
-    built = _build(flag, name, data)
+def model(own: OwnObject, data: Dataset) -> Model:
+    """Return the user's model, for this data. Raises: UsageError."""
+    flag = f"--model {own.name}"
+    built = _build(flag, own, data)
     if is_module(built):
         from hpcai.torch import modules  # needs PyTorch, which the user's module has imported
 
@@ -250,9 +250,10 @@ def _describe_slot(slot: tuple[str, tuple[int, ...]] | None) -> str:
     return "nothing" if slot is None else f"{slot[0]} of shape {slot[1]}"
 
 
-def optimizer(name: str, model: Model, xp: Any = np) -> Optimizer:
-    """Return the optimizer of that name. xp: the library of the run's arrays. Raises: UsageError."""
-    built = _build(f"--optimizer {name}", name, model)
+def optimizer(own: OwnObject, model: Model, xp: Any = np) -> Optimizer:
+    """Return the user's optimizer. xp: the library of the run's arrays. Raises: UsageError."""
+    name = own.name
+    built = _build(f"--optimizer {name}", own, model)
     if not isinstance(built, Optimizer):
         raise UsageError(f"--optimizer {name} gave {type(built).__name__}; expected an hpcai.optim.Optimizer")
     problem = f"--optimizer {name} does not take parameters of {xp.__name__}"
@@ -279,12 +280,14 @@ def _require_state(name: str, state: Any, xp: Any) -> None:
             )
 
 
-def data(name: str, validation: Validation | None = None, options: DataOptions | None = None) -> Dataset:
-    """Return the data set of that name, with samples held out if `validation` asks for it. options: for a DataFrame.
+def data(own: OwnObject, validation: Validation | None = None, options: DataOptions | None = None) -> Dataset:
+    """Return the user's data set, with samples held out if `validation` asks for it. options: for a DataFrame.
 
     Raises: UsageError, DataError.
     """
-    built, options = _build(f"--data {name}", name, None), (options or DataOptions())._replace(validation=validation)
+    name = own.name
+    built = built_data(own)
+    options = (options or DataOptions())._replace(validation=validation)
     if is_table(built, options):
         from hpcai.data.table.reader import read_frames  # here, since it imports Arrow
 
@@ -318,14 +321,14 @@ def data(name: str, validation: Validation | None = None, options: DataOptions |
     )
 
 
-def built_data(name: str) -> Any:
-    """Return the user's data of that name as they are. Raises: UsageError."""
-    return _build(f"--data {name}", name, None)
+def built_data(own: OwnObject) -> Any:
+    """Return the user's data as they are. Raises: UsageError."""
+    return _build(f"--data {own.name}", own, None)
 
 
 def built_codec(name: str) -> Any:
     """Return the user's codec of that name as it is. Raises: UsageError."""
-    return _build(f"--compress {name}", name, None)
+    return _build(f"--compress {name}", OwnObject(name), None)
 
 
 def _are_samples(parts: Any) -> bool:
@@ -341,9 +344,9 @@ def _require_single_validation(name: str, has_validation: bool, validation: Vali
         )
 
 
-def _build(flag: str, name: str, argument: Any) -> Any:
-    """Return the object that `name` names; if it is a function, call it, with `argument` if it takes one. Raises: UsageError."""
-    value = name.value if isinstance(name, UserObject) else _import_object(flag, name)
+def _build(flag: str, own: OwnObject, argument: Any) -> Any:
+    """Return the user's object; if it is a function, call it, with `argument` if it takes one. Raises: UsageError."""
+    value = _import_object(flag, own.name) if own.value is None else own.value
     return called_with(flag, value, argument, "data set" if isinstance(argument, Dataset) else "model")
 
 

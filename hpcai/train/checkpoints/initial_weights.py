@@ -30,9 +30,11 @@ def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[d
 
 def keep_eos_tokens(replica: Replica, checkpoint: CheckpointReader) -> None:
     """Copy the checkpoint's end-of-text tokens and config.json to the replica; a pretrained language model has them."""
-    for key in ("eos_token_ids", "config"):
-        if value := checkpoint.meta.get("inputs", {}).get(key):
-            replica.inputs[key] = value
+    inputs = checkpoint.described.inputs
+    if inputs.eos_token_ids:
+        replica.inputs["eos_token_ids"] = list(inputs.eos_token_ids)
+    if inputs.config:
+        replica.inputs["config"] = inputs.config
 
 
 def parent(relation: str, checkpoint: CheckpointReader) -> dict[str, str]:

@@ -57,9 +57,11 @@ def cut(origins: Origins, parallelism: Parallelism, comm: Communicator) -> Cut:
     ranks = parallelism.axes.pp
 
     def find() -> Cut:
-        meta = origins.resumed_meta
-        fits = meta.get("cut") and meta["mesh"]["pp"] == ranks and len(meta["cut"]) == ranks * parallelism.chunks
-        return meta["cut"] if fits else None
+        if origins.resumed is None:
+            return None
+        stored = origins.resumed.record
+        fits = stored.mesh.pp == ranks and len(stored.cut) == ranks * parallelism.chunks
+        return [list(stage) for stage in stored.cut] if fits else None
 
     return comm.on_root(find) if ranks > 1 else None
 
@@ -71,10 +73,12 @@ def bucket_bytes(origins: Origins, comm: Communicator) -> int | None:
     """
 
     def find() -> int | None:
-        meta = origins.resumed_meta
-        if "buckets" not in meta:
-            return OVERLAPPED_BUCKET_BYTES if meta.get("ranks") == comm.size else None
-        return meta["buckets"]["bytes"] if meta["buckets"]["layout"] == str(comm.layout) else None
+        if origins.resumed is None:
+            return None
+        stored = origins.resumed.record
+        if stored.buckets is None:
+            return OVERLAPPED_BUCKET_BYTES if stored.ranks == comm.size else None
+        return stored.buckets.nbytes if stored.buckets.layout == str(comm.layout) else None
 
     return comm.on_root(find) if len(comm.layout.nodes) > 1 else None
 
@@ -137,7 +141,8 @@ def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
     layout_index, counters = arrays.layout_index(replica), meta["counters"]
     named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     restoring.restore(replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named)
-    progress, earlier = Progress.of(meta["progress"]), meta.get("parents") or []
+    progress = Progress.of(meta["progress"])
+    earlier = loaded.source.record.parents
     resumed = comm.on_root(lambda: initial_weights.parent("resume", loaded.source))
     progress.parents = [*(parent for parent in earlier if parent["relation"] != "resume"), resumed]
     return progress

@@ -25,7 +25,7 @@ def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:
     checkpoint = finding.newest(path).fetch() if fetch else finding.newest(path)
     checkpoint.require_kind("training", "model")
     weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
-    stored = {name: tuple(shape) for name, shape in adapters.merged_identity(checkpoint)["parameters"]}
+    stored = adapters.merged_model(checkpoint).shapes
     expected = {name: tuple(parameter.whole or parameter.shape) for name, parameter in models.parameters(whole).items()}
     if differing := next((name for name in expected | stored if expected.get(name) != stored.get(name)), None):
         raise CheckpointError(

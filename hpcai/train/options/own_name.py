@@ -1,10 +1,11 @@
 """Names of a user's own models, data, optimizers and codecs: package.module:function or file.py:function.
 
-An object that has no such name travels in a string subclass whose text is only for display.
+The fields of Options are strings, so there an object is attached to its name (`UserObject`). The plan holds an `OwnObject`.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 import re
 import sys
@@ -33,6 +34,32 @@ class UserObject(str):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return str, (str(self),)
+
+
+@dataclasses.dataclass(frozen=True)
+class OwnObject:
+    """A user's own model, data or optimizer. Pickle keeps only the name, by which another process imports the object.
+
+    name: package.module:function or file.py:function; a text for display if the object has no such name.
+    value: the object, if this process was given it; None if it is imported.
+    """
+
+    name: str
+    value: Any = dataclasses.field(default=None, compare=False, repr=False)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OwnObject, (self.name,)
+
+
+def own_object(option: str) -> OwnObject | None:
+    """Return the object that a value of --model, --data or --optimizer stands for; None for a name that hpcai knows.
+
+    >>> own_object("mine:model"), own_object("mlp"), own_object(as_option([1, 2], "data")).value
+    (OwnObject(name='mine:model'), None, [1, 2])
+    """
+    if isinstance(option, UserObject):
+        return OwnObject(str(option), option.value)
+    return OwnObject(option) if is_name(option) else None
 
 
 def is_own(name: str) -> bool:

@@ -27,7 +27,7 @@ from hpcai.train import groups
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.options import compatibility, defaults
 from hpcai.train.options.options import SMALL_TABLE, Options, flag
-from hpcai.train.options.own_name import is_own
+from hpcai.train.options.own_name import is_own, own_object
 from hpcai.train.options.record import OptionsRecord
 from hpcai.train.plan import TrainingPlan
 
@@ -83,7 +83,8 @@ def data(options: Options) -> groups.DataSettings:
         table_flags.append(f"--model {options.model}")
     dtype = np.float64 if options.dtype == "f64" else np.float32
     return groups.DataSettings(
-        source=options.data,
+        source=str(options.data),
+        own=own_object(options.data),
         folder=options.data_dir,
         tokenizer=options.tokenizer,
         reading=_reading(options),
@@ -134,8 +135,9 @@ def model(options: Options) -> groups.ModelSettings:
     """Return the settings of the model."""
     assert options.model is not None
     return groups.ModelSettings(
-        name=options.model,
+        name=str(options.model),
         builtin=None if is_own(options.model) else ModelSpec.from_options(options),
+        own=own_object(options.model),
         seed=options.seed,
         has_class_weights=options.class_weights is not None,
         is_private=bool(options.private),
@@ -175,8 +177,8 @@ def optimizer(options: Options) -> groups.OptimizerSettings:
     values = {} if is_own(options.optimizer) else choices.values(OPTIMIZERS[options.optimizer], options)
     values.pop("lr", None)
     return groups.OptimizerSettings(
-        name=options.optimizer,
-        is_own=is_own(options.optimizer),
+        name=str(options.optimizer),
+        own=own_object(options.optimizer),
         values=values,
         clip_norm=options.clip_norm,
         tracks_movement=options.prune not in (None, "keep") and options.prune_importance == "movement",

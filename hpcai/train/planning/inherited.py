@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcai.checkpoint import finding
+from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.pretrained import hub
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import table
@@ -28,28 +29,30 @@ def shape_of_weights(options: Options, given: Collection[str], longest: int | No
         return {}
     weights = _resumed_base(options, options.weights)
     try:
-        meta = finding.newest(weights).meta
+        model = finding.newest(weights).described
     except (CheckpointError, OSError):
         if continued := _without_weights(options, given):
             return continued
         if hub.is_name(weights) or hub.folder_of(weights):
             raise
         return {"weights": weights}  # the start of the run reports the error, unless the run resumes without --weights
-    identity = meta["identity"]
-    if identity["model"] not in table.LANGUAGE or meta.get("inputs", {}).get("own_model"):
+    if not model.is_language:
         return {"weights": weights}
-    stored = {name: identity[name] for name in ("model", *table.MODELS[identity["model"]].options) if name in identity}
-    for name in ("dropout", *["gelu"] * ("config" not in meta.get("inputs", {}))):  # as in runs of earlier versions
-        stored.pop(name, None)
+    is_pretrained = model.inputs.config is not None
+    inherited = [name for name in ("model", *model.spec.settings) if name != "dropout"]
+    stored = {name: model.identity[name] for name in inherited if name in model.identity}
+    if not is_pretrained:  # as in runs of earlier versions
+        stored.pop("gelu", None)
     chosen = {name: getattr(options, name) for name in stored if name in given and getattr(options, name) is not None}
     for name, value in chosen.items():
         if name not in FREE and stored[name] not in (None, value):
             raise UsageError(f"--weights {weights} has {flag(name)} {stored[name]}, got {value}; leave the option out")
-    values, positions = stored | chosen, table.longest_sequence(identity)
+    values = stored | chosen
+    positions = model.transformer.max_positions
     if "architecture" in chosen:
         values["architecture"] = merged_architecture(stored.get("architecture"), chosen["architecture"])
     values["context"] = min(values["context"], longest or values["context"])
-    if values["context"] > positions and "config" in meta.get("inputs", {}):
+    if values["context"] > positions and is_pretrained:
         raise UsageError(f"expected a --context of at most {positions}, as --weights {weights} has, got {options.context}")
     architecture = values.get("architecture") or options.architecture
     if values["context"] < positions and not Architecture.from_json(architecture).positions:
@@ -75,13 +78,13 @@ def _resumed_base(options: Options, weights: str) -> str:
 
     A relative path depends on the working folder, and a name on the hub on the day.
     """
-    places = _resumed_meta(options).get("base") if options.lora_rank else None
+    places = RunMetadata.parse(_resumed_meta(options)).base_places if options.lora_rank else None
     if not places:
         return weights
     is_same_name = places[0].startswith(f"{weights}@")
     is_elsewhere = not os.path.exists(weights) and "://" not in weights and os.path.isabs(places[0])
     if is_same_name or (is_elsewhere and Path(weights).name in Path(places[0]).parts and os.path.exists(places[0])):
-        return str(places[0])
+        return places[0]
     return weights
 
 
@@ -91,7 +94,7 @@ def _without_weights(options: Options, given: Collection[str]) -> dict[str, Any]
     Empty if there is no checkpoint of a language model to resume, or if it holds only adapters.
     """
     meta = {} if options.lora_rank else _resumed_meta(options)
-    earlier = (meta.get("provenance") or {}).get("options")
+    earlier = RunMetadata.parse(meta).options
     if not earlier or (model := meta["identity"]["model"]) not in table.LANGUAGE:
         return {}
     names = {"model", *table.MODELS[model].options, *FINE_TUNING} - {"dropout", *given}

@@ -132,7 +132,7 @@ def _with_data(options: Options, origins: Origins, comm: Communicator, ranks: in
 def _load(options: Options, origins: Origins, comm: Communicator, ranks: int) -> tuple[Dataset, dict[str, Any]]:
     """Return the checked data set, and the defaults that it gets if it is a small table. Collective."""
     settings = from_options.data(options)
-    if data_files.is_read_together(settings.source):
+    if data_files.is_read_together(settings):
         compatibility.require_for_loaders(options)
         dataset = data.load(settings, origins, comm)
         comm.on_root(lambda: prepare(options, origins, ranks, dataset).name)  # the data set itself cannot be sent

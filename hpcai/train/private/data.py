@@ -23,6 +23,7 @@ from hpcai.errors import DataError, UsageError
 from hpcai.train.builders import user_objects
 from hpcai.train.groups import DataSettings
 from hpcai.train.options import own_name
+from hpcai.train.options.own_name import OwnObject
 
 _WHOLE_WORDS = re.compile(r"\S*(\s.*\S)\s+\S*", re.DOTALL)
 """Its group is a piece of text without the first and the last word, which may be cut."""
@@ -31,8 +32,8 @@ _WHOLE_WORDS = re.compile(r"\S*(\s.*\S)\s+\S*", re.DOTALL)
 def load(settings: DataSettings, data_options: DataOptions) -> Dataset:
     """Return the data set. Raises: UsageError for data that cannot be private; DataError."""
     folder = Path(settings.folder) if settings.folder else None
-    if own_name.is_own(settings.source):
-        dataset = _of_arrays(own_name.short_name(settings.source), _own_arrays(settings.source), settings, data_options)
+    if settings.own is not None:
+        dataset = _of_arrays(own_name.short_name(settings.source), _own_arrays(settings.own), settings, data_options)
     elif settings.source.startswith("npz:"):
         named = npz.read(sources.files(settings.source, folder)[0])
         dataset = _of_arrays(settings.source, _split_arrays(settings.source, named), settings, data_options)
@@ -79,11 +80,11 @@ def _first_tokens(span: str, tokens: text.Tokens, count: int) -> Array:
     return np.resize(np.array(encoded_span, np.int64), count)
 
 
-def _own_arrays(name: str) -> dict[str, Any]:
-    built = user_objects.built_data(name)
+def _own_arrays(own: OwnObject) -> dict[str, Any]:
+    built = user_objects.built_data(own)
     if type(built) in (tuple, list) and len(built) == 4:
         built = dict(zip(npz.SPLIT, built, strict=True))
-    return _split_arrays(name, built)
+    return _split_arrays(own.name, built)
 
 
 def _split_arrays(name: str, named: Any) -> dict[str, Any]:

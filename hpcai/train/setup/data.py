@@ -29,7 +29,6 @@ from hpcai.train.builders import user_objects
 from hpcai.train.checkpoints.identity import TEMPLATE_TIME
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.groups import DataSettings
-from hpcai.train.options import own_name
 from hpcai.train.private import data as private_data
 from hpcai.train.setup import data_files
 
@@ -53,7 +52,7 @@ class _Reading(NamedTuple):
 
 def load(settings: DataSettings, origins: Origins, comm: Communicator) -> Dataset:
     """Return the data set on all ranks. Collective."""
-    if data_files.is_read_together(settings.source):
+    if data_files.is_read_together(settings):
         return data_files.dataset(settings, origins, comm, lambda: tokens_of(settings, origins))
     return broadcast_dataset(comm, lambda: load_local(settings, origins))
 
@@ -118,8 +117,8 @@ def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
     """Read the data set. reading: that of `settings`, with the tokenizer and an earlier run's encoding."""
     if settings.is_private:
         return private_data.load(settings, reading)
-    if own_name.is_own(settings.source):
-        dataset = user_objects.data(settings.source, reading.validation, reading)
+    if settings.own is not None:
+        dataset = user_objects.data(settings.own, reading.validation, reading)
         if settings.table_flags and "columns" not in (dataset.encoding or {}):
             raise UsageError(
                 f"{settings.table_flags[0]} is for tables, but --data {settings.source} gave arrays or samples; "
@@ -141,7 +140,7 @@ def tokens_of(settings: DataSettings, origins: Origins, with_settings: bool = Fa
     if path is None:
         is_text = sources.form_of(settings.source) == "text" and not sources.is_loaded(settings.source)
         if is_text and origins.weights and hub.folder_of(origins.weights):
-            return load_tokenizer(origins.weights, finding.newest(origins.weights).meta["inputs"]["classes"])
+            return load_tokenizer(origins.weights, finding.newest(origins.weights).described.inputs.classes)
         return BYTES
     source, classes, own = origins.weights or ("" if settings.tokenizer else str(path.parent)), 0, None
     with contextlib.suppress(CheckpointError):  # a new run has no checkpoint yet
@@ -215,7 +214,7 @@ def chat_template(settings: DataSettings, origins: Origins) -> chat.ChatTemplate
         source = finding.newest(origins.weights)
         if template := chat.find(source.path):
             return template
-        ends = source.meta.get("inputs", {}).get("eos_token_ids") or []
+        ends = list(source.described.inputs.eos_token_ids)
     tokens = tokens_of(settings, origins)
     return conversations.plain_template(tokens.decode(tokens.begin), tokens.decode(ends[:1]))
 

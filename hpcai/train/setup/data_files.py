@@ -47,9 +47,9 @@ def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
     return options | own
 
 
-def is_read_together(source: str) -> bool:
-    """Return whether a value of --data is read through loaders. Raises: UsageError, as `loaders_in`."""
-    return bool(loaders_in(getattr(source, "value", None))) or sources.is_loaded(source)
+def is_read_together(settings: DataSettings) -> bool:
+    """Return whether the data are read through loaders. Raises: UsageError, as `loaders_in`."""
+    return bool(loaders_in(settings.own and settings.own.value)) or sources.is_loaded(settings.source)
 
 
 def dataset(settings: DataSettings, origins: Origins, comm: Communicator, tokens: Callable[[], Tokens]) -> Dataset:
@@ -57,7 +57,7 @@ def dataset(settings: DataSettings, origins: Origins, comm: Communicator, tokens
 
     Raises: UsageError, DataError, on all ranks.
     """
-    loaders = loaders_in(getattr(settings.source, "value", None))
+    loaders = loaders_in(settings.own and settings.own.value)
     from hpcai.data.loading import training  # here, since other runs need none of its modules
 
     if loaders and any(loader.feed.ranks.size != comm.size for loader in loaders):

@@ -74,7 +74,7 @@ class _StateReader:
         self.same_layout = source.same_layout(self.layout, self.index)
         self.everything = [slice(0, self.layout.size)]
         self.dtype = np.dtype(np.float64 if replica.params.dtype == np.float64 else np.float32)
-        self.merges = isinstance(source, PretrainedReader) or (only_parameters and "base" in source.meta["identity"])
+        self.merges = isinstance(source, PretrainedReader) or (only_parameters and source.described.adapters is not None)
 
     def read(self, entries: Sequence[PersistentArray]) -> list[Filling]:
         """Read what these entries need."""
