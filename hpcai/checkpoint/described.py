@@ -166,7 +166,7 @@ class RunMetadata(NamedTuple):
     """The run that wrote a checkpoint. A model without a run has one rank, and nothing in the other fields.
 
     parents: the checkpoints from which this one was made, each with `relation`, `digest` and `path`.
-    cut: the first group of layers of each pipeline stage, and its end; empty without a pipeline.
+    cut: start and stop of the layers of each pipeline stage; empty without a pipeline.
     buckets: how the gradient was cut; None in versions that did not record it.
     base_places: of a LoRA run, where its base model was; see adapters.places_of.
     provenance: all options, the versions of packages, the code's commit, the machine and the user.
