@@ -36,7 +36,7 @@ def require_mesh(options: Options, ranks: int) -> None:
     if axes.pp > 1:
         chunks = options.pipeline_chunks or 1
         if options.model in LANGUAGE:
-            stages.balanced_cut([1.0] * (2 * options.layers + 2), axes.pp * chunks)
+            stages.balanced_cut([1.0] * ModelSpec.from_options(options).transformer().max_stages, axes.pp * chunks)
         schedules.plan(options.pipeline_schedule, axes.pp, options.micro_batches, chunks)
 
 
