@@ -25,6 +25,7 @@ from hpcai.train.planning import from_options
 from hpcai.train.step import train_step
 from hpcai.train.training import batch_of, sample_buffer
 from tests import command
+from tests.train import planned
 from tests.train.planned import new_replica
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "alltoall", "broadcast")
@@ -114,7 +115,13 @@ def test_calls_and_bytes_are_those_of_a_real_run(nodes, per_node, flags, monkeyp
     options = parse(training.split())
     monkeypatch.setattr(host, "has_spare_core", lambda: False)
     row = run(f"--nodes {nodes} --ranks-per-node {per_node} --compute-ms 1 --coding-ms 0", training)["rows"][0]
-    rehearsal = StepRehearsal(options, sources.digits(), shape, Constants(), RankSpeed(computing_s=1.0, coding_s=0.0))
+    rehearsal = StepRehearsal(
+        planned.plan_of(options, sources.digits(), shape.ranks),
+        sources.digits(),
+        shape,
+        Constants(),
+        RankSpeed(computing_s=1.0, coding_s=0.0),
+    )
     recorded = rehearsal.trace(threads.alone()).all_calls
 
     calls, sent, overlaps = real_step(options, shape, monkeypatch)
@@ -200,7 +207,8 @@ def test_computing_is_measured_on_the_largest_share_even_of_few_data(monkeypatch
     monkeypatch.setattr(
         "hpcai.bench.forecast_step.train_step", lambda replica, x, target, *rest: seen.append((len(x), len(target)))
     )
-    rehearsal = StepRehearsal(parse(["--batch", "6001"]), sources.digits(), WorldShape(3, 1, 3), Constants(), RankSpeed())
+    plan = planned.plan_of(parse(["--batch", "6001"]), sources.digits(), 3)
+    rehearsal = StepRehearsal(plan, sources.digits(), WorldShape(3, 1, 3), Constants(), RankSpeed())
     rehearsal.trace(threads.alone())
     assert set(seen) == {(2001, 2001)}
 
