@@ -11,11 +11,11 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.core import strict_json
 from hpcai.monitor.steps import MetricsFile
+from hpcai.run.step_log import read_summary
 from hpcai.train import epoch
 from hpcai.train.history import Evaluation
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from hpcai.train.reporting import summary
 
 STRICT = {"parse_constant": lambda word: pytest.fail(f"{word} is not JSON")}
 
@@ -89,7 +89,7 @@ def test_a_run_whose_test_loss_is_not_finite(tmp_path, monkeypatch, capsys, regr
     assert written["test_loss"] is None
     assert written["not_finite"]["test_loss"] == "inf"
     assert "test loss      not finite" in capsys.readouterr().out
-    assert summary.read(tmp_path / "run/summary.json") == actual
+    assert read_summary(tmp_path / "run/summary.json") == actual
     json.loads((tmp_path / "t.json").read_text(), **STRICT)
     for line in (tmp_path / "run/metrics.jsonl").read_text().splitlines():
         json.loads(line, **STRICT)

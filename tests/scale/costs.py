@@ -20,6 +20,7 @@ import numpy as np
 import hpcai
 from hpcai.checkpoint import format
 from hpcai.core import memory
+from hpcai.run.saving import Saver
 from hpcai.train import api, loop
 from hpcai.train.checkpoints import resume
 from hpcai.train.reporting import rank_stats
@@ -192,8 +193,8 @@ def _cost_of(job: StubJob, data: Any, options: dict[str, Any]) -> RankCost:
 def _without_surroundings() -> Iterator[None]:
     """Leave out checkpoints, output, what depends on time, and the limits of a machine on which all ranks seem to run."""
     with (
-        mock.patch.object(resume, "save"),
-        mock.patch.object(resume, "require_savable"),
+        mock.patch.object(Saver, "save"),
+        mock.patch.object(Saver, "require_possible"),
         mock.patch.object(format, "digest", return_value=""),
         mock.patch.object(rank_stats, "INTERVAL_S", math.inf),
         mock.patch.object(memory, "machine", return_value=1 << 60),

@@ -21,12 +21,13 @@ from hpcai.strategies.decentralised import local_sgd
 from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.worker import ParameterWorker
-from hpcai.train import epoch, loop, step, step_functions, training
+from hpcai.train import epoch, step, step_functions, training
 from hpcai.train.__main__ import main
 from hpcai.train.elastic import newcomers
 from hpcai.train.state import transfer
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
+from hpcai.run.saving import Saver
 from tests import ledger, marks
 
 SLOW_S = 10.0
@@ -74,9 +75,9 @@ PLACES = {
     "answering": (Server, "answer"),
     "meeting": (sync_points, "sum_reports"),
     "evaluating": (epoch, "evaluate"),
-    "saving": (loop.resume, "save"),
+    "saving": (Saver, "save"),
     "recovering": (transfer, "carry_over"),
-    "leaving": (loop.resume, "save"),
+    "leaving": (Saver, "save"),
     "shrunk": (Membership, "shrink"),
     "starting": (newcomers, "spawn_ranks"),
     "welcomed": (newcomers, "_welcome"),

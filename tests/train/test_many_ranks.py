@@ -13,9 +13,10 @@ from hpcai.data import sources
 from hpcai.monitor.energy import Reading
 from hpcai.parallel.schedules import Action, TimedAction
 from hpcai.reduce import verify
+from hpcai.run.step_log import read_summary
 from hpcai.train import api, epoch, grains
 from hpcai.train.options import parser
-from hpcai.train.reporting import rank_stats, summary, trace
+from hpcai.train.reporting import rank_stats, trace
 from hpcai.train.setup import memory_check
 from hpcai.train.setup.memory_check import MemoryNeed, MemoryPool
 from tests.train import planned
@@ -129,4 +130,4 @@ def test_many_ranks_get_the_same_errors_and_only_the_file_lists_their_waits(monk
     for key in ("test_mae", "test_rmse", "test_r2"):
         assert many[key] == pytest.approx(few[key], rel=1e-12)
     assert (len(few["waiting"]["waited_s"]), many["waiting"]["waited_s"]) == (4, [])
-    assert len(summary.read(tmp_path / "many/summary.json")["waiting"]["waited_s"]) == 4
+    assert len(read_summary(tmp_path / "many/summary.json")["waiting"]["waited_s"]) == 4
