@@ -43,9 +43,18 @@ REDUCING = ("allreduce", "reduce_scatter")
 POSITIONAL = ("reduce_scatter", "allgather", "alltoall")
 """The collectives that give each rank a part of the array, counted in C order."""
 
-OPERATIONS = ("", "sum", "mean", "max", "min", "prod")
-BIT_OPERATIONS = ()
-FOLDS = {"": native.OPERATIONS["sum"], "mean": native.OPERATIONS["sum"], **native.OPERATIONS}
+BITWISE = ("band", "bor", "bxor")
+LOGICAL = ("land", "lor", "lxor")
+BIT_OPERATIONS = (*BITWISE, *LOGICAL)
+OPERATIONS = ("", "sum", "mean", "max", "min", "prod", *BIT_OPERATIONS)
+
+FOLD_NUMBERS = {name: number for number, name in enumerate((*native.OPERATIONS, *BITWISE))}
+"""The folds of the kernels (kernels/cpu/fold.hpp)."""
+
+FOLD_NAMES = {"": "sum", "mean": "sum", **dict(zip(LOGICAL, BITWISE, strict=True)), **{name: name for name in FOLD_NUMBERS}}
+FOLDS = {op: FOLD_NUMBERS[name] for op, name in FOLD_NAMES.items()}
+"""The fold of each operation. Logical operations fold zeros and ones."""
+
 BYTES = len(FOLD_CODES)
 FIELDS = ("valid", "kind", "count", "dtype", "operation", "choice", "shape", "algorithm")
 """The meaning of each number of a key, in order."""
@@ -215,9 +224,10 @@ def _conversion(dtype: np.dtype) -> str:
 
 
 def rows_problem(kind: str, x: Array, size: int) -> Exception | None:
-    """Return the error for an alltoall whose array does not have one row per rank, else None."""
-    if kind == "alltoall" and (x.ndim == 0 or len(x) != size):
-        return ValueError(f"alltoall expected a row for each of {counted(size, 'rank')}, got shape {x.shape}")
+    """Return the error for an alltoall or a scatter whose array does not have one row per rank, else None."""
+    if kind in ("alltoall", "scatter") and (x.ndim == 0 or len(x) != size):
+        rows = f"a row for each of {counted(size, 'rank')}"
+        return ValueError(f"{kind} expected {rows}, got shape {x.shape}; reshape it, or for uneven parts call alltoallv")
     return None
 
 
@@ -271,6 +281,8 @@ def _no_array(kind: str, x: Any) -> TypeError:
 
 def reducible_copy(flat: Array, op: str) -> Array:
     """Return an aligned numeric copy of `flat` if the kernels cannot reduce it as it is, else `flat` itself."""
+    if op in LOGICAL:
+        return flat.astype(bool).astype(np.uint8)
     if op and flat.dtype == bool:  # on 0 and 1, "max" is logical or, and "min" is logical and
         return flat.astype(np.int32)
     if op == "mean" and flat.dtype.kind in "iu" and flat.itemsize < 4:  # so that the sum does not overflow

@@ -26,9 +26,11 @@ from hpcai.comm import (
     mismatch,
     objects,
     operands,
+    out_of_place,
     patience,
     pickles,
     pipelined,
+    plans,
     sameness,
     scalars,
     votes,
@@ -43,7 +45,7 @@ from hpcai.comm.guard import CallGuard, exclusive, nested_error
 from hpcai.comm.launch import identity
 from hpcai.comm.levels import Levels, split_levels
 from hpcai.comm.protocols import Pending, Transport
-from hpcai.comm.runner import Runner
+from hpcai.comm.runner import NOTHING, Runner
 from hpcai.comm.transport import splitting
 from hpcai.comm.transport.mpi import handles, ulfm
 from hpcai.comm.transport.mpi.transport import MpiTransport
@@ -134,6 +136,7 @@ class Communicator:
         self._levels: Levels | None = None
         self._choice: cost_model.Selection | None = None
         self._device: device.Device | None = None
+        self.plans = plans.Plans(self.size)
         self._mpi: Any = None
         self._mixed = False  # whether only some ranks' arrays lie on GPUs
         self._preferred = os.environ.get("HPCAI_ALGORITHM") or "auto"
@@ -403,7 +406,8 @@ class Communicator:
         Args:   x: contiguous array of any shape, in C or Fortran order; f16, bf16, f32, f64, complex64, complex128, or signed or
                 unsigned integers; equal shape, order and dtype on all ranks. A bool array takes "max" (or) and "min" (and).
                 Or a number of Python or numpy: its type may differ between ranks, and integers never overflow.
-                op: "sum", "mean", "prod", "max", "min", or mpi4py's MPI.SUM, PROD, MAX, MIN, and for bool LAND and LOR. Complex
+                op: "sum", "mean", "prod", "max", "min"; for integers and bools the bitwise "band", "bor", "bxor", and the
+                logical "land", "lor", "lxor", which give 0 or 1; or mpi4py's operation of such a name, as MPI.SUM. Complex
                 numbers have no "max" and "min". 16-bit floats are summed in f32 and rounded once; integer means truncate. The
                 mean of integers is right also where their sum would overflow, which wraps as numpy's does; a float sum that
                 overflows gives an infinite mean. A NaN on any rank gives NaN, also for "max" and "min".
@@ -571,6 +575,104 @@ class Communicator:
         if out is not None:
             x = self._copy_to_out("alltoall", out, x)
         return self._collective("alltoall", x, "", 0, "auto")
+
+    def reduce(self, x: T, op: Any = "sum", root: int = 0, *, out: Any = None) -> T | None:
+        """Reduce `x` over all ranks, for rank `root` only. `x` is only read.
+
+        Args:   x, op: as for `allreduce`; an array may have any strides.
+                root: the rank that gets the result; equal on all ranks.
+                out: on the root, an array of the shape and dtype of `x` for the result, which may be `x`; ignored elsewhere.
+        Returns: on the root `out`, a new array in the library of `x`, or a number; None on the other ranks.
+        Raises: as `allreduce`; ValueError (root is no rank, `out` does not fit).
+        Cost:   between N nodes, n elements leave each node, along a tree of depth log2 N.
+
+        >>> from hpcai.comm import threads
+        >>> threads.run(2, lambda comm: comm.reduce(np.arange(3), root=1))
+        [None, array([0, 2, 4])]
+        """
+        if type(x) is not np.ndarray and out is None and scalars.is_number(x):
+            if problem := checks.root_problem("reduce", root, self.size):
+                self._refuse("reduce", problem)
+            total = self._on_number("reduce", x, op, int(root))
+            return cast(T, total) if self.rank == root else None
+        result: T | None = self._guarded("reduce", out_of_place.reduce, x, op, root, out)
+        return result
+
+    def gather(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
+        """Stack all ranks' `x` on rank `root`. `x` is only read.
+
+        Args:   x: array of any strides and any dtype without Python objects; equal shape and dtype on all ranks. Or a number.
+                root: the rank that gets the result; equal on all ranks.
+                out: on the root, an array (size, *x.shape) for the result; ignored elsewhere.
+        Returns: on the root `out`, a new array in the library of `x`, or a list of numbers; None on the other ranks.
+        Raises: as `reduce`.
+        Cost:   the root receives one message from each node, or fewer if they would be short.
+        """
+        if type(x) is not np.ndarray and out is None and scalars.is_number(x):
+            return self.gather_object(x, root)
+        return self._guarded("gather", out_of_place.gather, x, root, out)
+
+    def scatter(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
+        """Give row r of the root's `x` to rank r. `x` is only read.
+
+        Args:   x: on the root, an array (size, ...) of any strides and any dtype without Python objects. It is ignored on the
+                other ranks, which may pass None: they learn the shape and the dtype from the root.
+                root: equal on all ranks.
+                out: an array of the shape and dtype of a row, for the result.
+        Returns: `out`, or a new array in the library of the root's `x`.
+        Raises: as `reduce`; ValueError (not one row per rank).
+        Cost:   a short `broadcast`, and the messages of `gather`.
+
+        >>> from hpcai.comm import threads
+        >>> threads.run(2, lambda comm: comm.scatter(np.arange(4).reshape(2, 2) if comm.rank == 0 else None))
+        [array([0, 1]), array([2, 3])]
+        """
+        return self._guarded("scatter", out_of_place.scatter, x, root, out)
+
+    def allgatherv(self, x: Any, *, out: Any = None, return_counts: bool = False) -> Any:
+        """Concatenate all ranks' `x` along the first axis, whose length may differ between ranks and may be 0. `x` is only read.
+
+        Args:   x: array of any strides and any dtype without Python objects; equal dtype and other axes on all ranks.
+                out: an array of the result's shape and dtype.
+                return_counts: also return a numpy array with the number of rows from each rank.
+        Returns: `out`, or a new array in the library of `x`; with `return_counts`, that and the counts.
+        Raises: as `allreduce`; ValueError (no first axis, `out` does not fit).
+        Cost:   an `allgather` of the counts; then every element enters each other node once.
+
+        >>> from hpcai.comm import threads
+        >>> threads.run(3, lambda comm: comm.allgatherv(np.full(comm.rank, comm.rank), return_counts=True))[0]
+        (array([1, 2, 2]), array([0, 1, 2]))
+        """
+        return self._guarded("allgatherv", out_of_place.allgatherv, x, out, return_counts)
+
+    def alltoallv(self, x: Any, counts: Any, *, out: Any = None, return_counts: bool = False) -> Any:
+        """Send the first counts[0] rows of `x` to rank 0, the next counts[1] to rank 1, and so on. `x` is only read.
+
+        Args:   x, out, return_counts: as for `allgatherv`.
+                counts: a sequence or an array with an integer from 0 for each rank; they sum to len(x).
+        Returns: as `allgatherv`: the rows for this rank, in the order of their senders.
+        Raises: as `allgatherv`; ValueError (no such counts).
+        Cost:   an `alltoall` of the counts; then at most one message from each other node.
+
+        >>> from hpcai.comm import threads
+        >>> threads.run(2, lambda comm: comm.alltoallv(np.arange(3) + 10 * comm.rank, [1, 2]))
+        [array([ 0, 10]), array([ 1,  2, 11, 12])]
+        """
+        return self._guarded("alltoallv", out_of_place.alltoallv, x, counts, out, return_counts)
+
+    def _guarded(self, kind: str, call: Callable[..., Any], *arguments: Any) -> Any:
+        """Return `call(self, *arguments)`, as `exclusive` would, but under the name `kind`."""
+        if self.size == 1:
+            return call(self, *arguments)
+        guard = self.guard
+        guard.enter(kind)
+        try:
+            return call(self, *arguments)
+        except BaseException as error:
+            guard.failed(error)
+            raise
+        finally:
+            guard.leave()
 
     def isend(self, x: Array, to: int, lane: int = 0) -> Pending:
         """Start to send `x` to rank `to`. Messages are not compared with other ranks' calls.
@@ -834,15 +936,7 @@ class Communicator:
 
     def _refuse(self, kind: str, problem: Exception) -> NoReturn:
         """Raise this rank's problem with the arguments of a call that has not begun. The other ranks raise RankMismatch."""
-        if self.size > 1:
-            self.guard.enter(kind)
-            try:
-                self._agree(kind, problem=problem)
-            except BaseException as error:
-                self.guard.failed(error)
-                raise
-            finally:
-                self.guard.leave()
+        self._guarded(kind, partial(Communicator._agree, problem=problem), kind)
         raise problem
 
     def _collective(self, kind: str, x: T, op: str, root: int, algorithm: str) -> T:
@@ -902,16 +996,20 @@ class Communicator:
         if problem := checks.op_problem(kind, op) or scalars.problem(kind, x, op):
             self._refuse(kind, problem)
         slots = scalars.to_slots(x, op, self.size)
-        self._reduce_slots(kind, slots, op, root)
+        self._guarded(kind, Communicator._reduce_slots, kind, slots, op, root)
         result = scalars.from_slots(slots, x, op, self.size)
         return scalars.combine(self.allreduce_object, x, op, self.size) if result is None else result
 
-    @exclusive
     def _reduce_slots(self, kind: str, slots: Array, op: str, root: int) -> None:
+        key = ("number", kind, op, root, self.guard.thread)
+        if (plan := self.plans.get(key)) is None:
+            build = plans.in_place(schedule.Call("allreduce", slots.size, slots.itemsize))
+            signature = plans.Signature(kind, op=op, root=root)
+            plan = self.plans.keep(
+                key, plans.make(self, signature, plans.HEADER, build, folds=(slots.dtype, scalars.fold_of(op)))
+            )
         self._calls += 1
-        key = checks.key(self.rank, kind, None, op, root, "auto", None, self.guard.thread)
-        if self.size > 1 and (status := self._execute(key, "allreduce", slots, scalars.fold_of(op), 0, "auto")) != node.DONE:
-            self._handle_failure(status, kind, None, op, root, "auto", None)
+        plans.run(self, plan, slots, NOTHING)
 
     def _on_array(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
         """Check the arguments, compare the call with the other ranks' calls, and run it in place."""
@@ -938,6 +1036,8 @@ class Communicator:
                         sum_up = partial(self._collective, kind, op="sum", root=root, algorithm=algorithm)
                         checks.integer_mean_into(checks.flat(x), self.size, sum_up)
                         return
+            if problem is None and self.size == 1 and op in checks.LOGICAL:
+                x[...] = x != 0
             if problem is None and xp is not np:
                 device.collective(self, xp, kind, x, op, root, algorithm)
                 return

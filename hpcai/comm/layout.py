@@ -22,6 +22,7 @@ class NodeLayout:
     nodes: the ranks of each node, ascending (see rank_lists.py). A rank's index in its node is its local rank.
     size: the number of ranks.
     smallest, largest: the fewest and the most ranks on a node.
+    is_in_blocks: whether every node has consecutive ranks.
 
     >>> cyclic = NodeLayout("ababa")
     >>> [list(ranks) for ranks in cyclic.nodes], cyclic.locate(3), str(cyclic)
@@ -41,7 +42,7 @@ class NodeLayout:
         self.smallest = min(map(len, self.nodes))
         self.largest = max(map(len, self.nodes))
         self._first_ranks = [ranks[0] for ranks in self.nodes]
-        self._is_in_blocks = all(ranks[-1] - ranks[0] == len(ranks) - 1 for ranks in self.nodes)
+        self.is_in_blocks = all(ranks[-1] - ranks[0] == len(ranks) - 1 for ranks in self.nodes)
         self._is_cyclic = all(ranks == range(node, self.size, len(self.nodes)) for node, ranks in enumerate(self.nodes))
 
     @classmethod
@@ -66,7 +67,7 @@ class NodeLayout:
         """Return the number of a rank's node."""
         if not 0 <= rank < self.size:
             raise IndexError(f"expected a rank from 0 to {self.size - 1}, got {rank}")
-        if self._is_in_blocks:
+        if self.is_in_blocks:
             return bisect.bisect_right(self._first_ranks, rank) - 1
         if self._is_cyclic:
             return rank % len(self.nodes)

@@ -113,6 +113,8 @@ class Runner:
             algorithm = self.choose(call)
         if algorithm == "mpi" and op == "prod" and x.dtype.kind == "c":
             algorithm = "ring"  # a library may round a * b and b * a differently, so that ranks would get different bytes
+        if algorithm == "mpi" and op in checks.BIT_OPERATIONS:
+            algorithm = "ring"
         if links.is_long(call, algorithm):
             return self._run_long(key, call, x, op, algorithm)
         status = self._execute(checks.digest(key), call, x, op, algorithm, kind, Way(has_fast_path=algorithm != "mpi"))
@@ -152,8 +154,7 @@ class Runner:
         status = executor.run(digest, x, name)
         if status == NOT_HERE:
             schedule = table.build(self.layout, self.transport.rank, call, algorithm, way.pacing or self.pacing)
-            fold_op = "sum" if op in ("", "mean") else op
-            executor.add(digest, Routine(schedule, x.dtype, fold_op, way.has_fast_path, way.link))
+            executor.add(digest, Routine(schedule, x.dtype, checks.FOLD_NAMES[op], way.has_fast_path, way.link))
             status = executor.run(digest, x, name)
         return status
 

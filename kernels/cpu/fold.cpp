@@ -86,6 +86,12 @@ struct ComplexProduct {
     static constexpr Reductions kTable = {{nullptr, nullptr, nullptr, fold_ranks}, {nullptr, nullptr, nullptr, fold}};
 };
 
+// Bitwise operations are the same for all integers, so they fold bytes.
+struct BitAnd { template <class T> HPCAI_TILE static T apply(T a, T b) { return T(a & b); } };
+struct BitOr { template <class T> HPCAI_TILE static T apply(T a, T b) { return T(a | b); } };
+struct BitXor { template <class T> HPCAI_TILE static T apply(T a, T b) { return T(a ^ b); } };
+constexpr Reductions kBitwise = reductions_by<std::uint8_t, BitAnd, BitOr, BitXor>();
+
 static_assert(F16 == 0 && BF16 == 1 && F32 == 2 && F64 == 3 && I32 == 4 && I64 == 5 && I8 == 6 && I16 == 7 && UI8 == 8 && UI16 == 9 &&
               UI32 == 10 && UI64 == 11 && C64 == 12 && C128 == 13 && SUM == 0 && MAX == 1 && MIN == 2 && PROD == 3, "the tables' order");
 
@@ -110,6 +116,12 @@ const Reductions& reductions(Type type) { return type <= F32 ? folds().reduction
 
 }  // namespace
 
+std::size_t itemsize_of(Type type) {
+    constexpr std::size_t kBytes[] = {2, 2, 4, 8, 4, 8, 1, 2, 1, 2, 4, 8, 8, 16, 1};
+    static_assert(sizeof kBytes / sizeof *kBytes == BYTES + 1, "one for each type");
+    return kBytes[type];
+}
+
 const Folds& folds() {
 #if defined(HPCAI_AVX2)
     static const Folds& chosen = simd() == Simd::AVX512 ? fold_avx512::kTable : simd() == Simd::AVX2 ? fold_avx2::kTable : kBaseline;
@@ -130,7 +142,11 @@ bool fold(Type type, Op op, void* acc, const void* x, std::size_t n) {
 bool fold_ranks(Type type, Op op, void* const* outs, int n_outs, const void* const* xs, int ranks, long divisor, std::size_t from,
                 std::size_t to) {
     if (is_complex(type) && op == SUM) type = part_of(type), from *= 2, to *= 2;
-    if (!is_known(type, op)) return false;
+    if (!is_known(type, op)) {
+        if (op < BAND || op > BXOR || type < I32 || type > UI64) return false;
+        kBitwise.fold_ranks[op - BAND](outs, n_outs, xs, ranks, 1, from * itemsize_of(type), to * itemsize_of(type));
+        return true;
+    }
     const bool few_floats = type == F32 && to - from <= 8;  // the SIMD kernels would copy them to fill a register
     (few_floats ? kReductions<float> : reductions(type)).fold_ranks[op](outs, n_outs, xs, ranks, divisor, from, to);
     return true;

@@ -127,6 +127,7 @@ static nb::dict tables() {
     all["actions"] = words({HPCAI_ACTIONS(HPCAI_NAME)});
     all["step"] = words({HPCAI_STEP(HPCAI_NAME)});
     all["pack_rule"] = words({HPCAI_PACK_RULE(HPCAI_NAME)});
+    all["piece"] = words({HPCAI_PIECE(HPCAI_NAME)});
     all["schedule"] = nb::make_tuple(kMaxInFlight, kDigestOffset);
     all["shape_code"] = nb::make_tuple(kShapeFactor, kShapeBits);
     all["place_bits"] = kPlaceBits;

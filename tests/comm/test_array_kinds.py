@@ -107,7 +107,7 @@ def test_mpi4pys_operations_are_taken(comm):
     flags = [True, False, comm.rank == 0]
     assert comm.allreduce(np.array(flags), MPI.LOR).tolist() == [True, False, True]
     assert comm.allreduce(np.array(flags), MPI.LAND).tolist() == [True, False, comm.size == 1]
-    for op in (MPI.LAND, MPI.BXOR, MPI.MAXLOC, MPI.OP_NULL):
+    for op in (MPI.REPLACE, MPI.MAXLOC, MPI.OP_NULL):
         with pytest.raises(ValueError, match="unknown op of mpi4py; there are sum"):
             comm.allreduce(np.ones(3, np.int32), op)
 

@@ -30,11 +30,12 @@ def stated_in_python():
         "kinds": upper(checks.NATIVE_KINDS),
         "statuses": node.STATUSES,
         "dtypes": (*upper(DTYPES | CPU_DTYPES), "BYTES"),
-        "folds": upper(native.OPERATIONS),
+        "folds": upper(checks.FOLD_NUMBERS),
         "key": upper(checks.FIELDS),
         "actions": native_executor.ACTIONS,
         "step": native_executor.Row._fields,
         "pack_rule": native_executor.PackRule._fields,
+        "piece": schedule.PIECE_FIELDS,
         "schedule": (schedule.MAX_IN_FLIGHT, schedule.DIGEST.start),
         "shape_code": (checks.SHAPE_FACTOR, checks.SHAPE_BITS),
         "place_bits": checks.OFFSET_BITS,
@@ -96,6 +97,8 @@ def test_the_short_way_compares_the_same_numbers_as_the_long_way(monkeypatch):
                     continue  # the long way, in two parts
                 if op in ("max", "min") and np.dtype(dtype).kind == "c":
                     continue  # refused
+                if op in checks.LOGICAL or (op in checks.BITWISE and np.dtype(dtype).kind not in "iu"):
+                    continue  # the long way, or refused
                 comm.allreduce(np.full(shape, 1 + comm.rank, dtype, order="F"), op, algorithm=algorithm)
                 x = np.full(shape, 1 + comm.rank, dtype)
                 comm.allreduce(x, op, algorithm=algorithm)

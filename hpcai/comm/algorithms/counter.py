@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from hpcai.comm.algorithms.schedule import Await, Check, Copy, Fold, OnNode, Pack, Receive, Schedule, Send
+from hpcai.comm.algorithms.schedule import Await, Check, Copy, Fetch, Fold, OnNode, Pack, Receive, Schedule, Send
 from hpcai.comm.layout import NodeLayout
 
 
@@ -35,13 +35,14 @@ def work_of(schedule: Schedule) -> Work:
     """Count a rank's work."""
     steps = schedule.steps
     on_node = [step for step in steps if isinstance(step, OnNode)]
+    fetches = [step for step in steps if isinstance(step, Fetch)]
     opening = itertools.takewhile(lambda step: not isinstance(step, Check), steps)
     return Work(
         rounds=_own_rounds(schedule),
         sent_bytes=sum(step.span.nbytes for step in steps if isinstance(step, Send)),
         folded_bytes=sum(step.nbytes for step in steps if isinstance(step, Fold | Copy | Pack)),
-        node_calls=len(on_node),
-        node_bytes=sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node),
+        node_calls=len(on_node) + len(fetches),
+        node_bytes=sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node) + sum(step.nbytes for step in fetches),
         opening_bytes=sum(step.span.nbytes for step in opening if isinstance(step, Send)),
     )
 

@@ -13,8 +13,9 @@ import itertools
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from hpcai.comm.algorithms.schedule import Builder, Call, ChunkPieces, Rail, Slots, Span, ceil_div, split
+from hpcai.comm.algorithms.schedule import Builder, Call, ChunkPieces, Fetch, Rail, Slots, Span, ceil_div, split
 from hpcai.comm.layout import NodeLayout
+from hpcai.core.xp import Array
 
 BYTES_PER_PEER = 1 << 20
 """An all-reduce runs in blocks whose chunks have at most so many bytes, which are still in the cache for the second lap."""
@@ -27,6 +28,10 @@ SLOT_MULTIPLE = 8
 
 RANKS_PER_OWNER = 8
 """A rail's rank folds for at most so many ranks of its node. With fewer rails all ranks share the folds, by an all-reduce."""
+
+SHORT_PIECE_BYTES = 32 << 10
+SHORT_OFFER_BYTES = 8 << 20
+"""Up to both sizes, two copies through shared segments are faster than a system call for each piece of a `Fetch`."""
 
 
 class RailAlgorithm(Protocol):
@@ -64,6 +69,14 @@ class Place:
         """Add a collective among the ranks of the node, if it has several. owners: by default all."""
         if self.local_size > 1:
             builder.on_node(kind, span, itemsize, owners or self.local_size, root)
+
+    def fetch(self, builder: Builder, offer: Span, pieces: Array, longest: int, parts: int = 1) -> None:
+        """Add a `Fetch`, or its copies if the rank is alone on its node. parts: into how many pieces an offer is cut."""
+        if self.local_size > 1:
+            builder.fetch(Fetch(offer, pieces, longest, longest <= min(SHORT_PIECE_BYTES * parts, SHORT_OFFER_BYTES)))
+            return
+        for _, offset, buffer, start, nbytes in pieces.tolist():
+            builder.copy(Span(buffer, start, start + nbytes), offer.at(offset, nbytes))
 
     def reduce_to_rails(self, builder: Builder, span: Span, itemsize: int) -> None:
         """Leave the rank of each rail with its part of the span, folded over the node."""

@@ -8,8 +8,9 @@ for both.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from hpcai.comm.algorithms.hierarchical import Place
@@ -84,6 +85,17 @@ def agree(builder: Builder, place: Place) -> None:
     nothing = builder.scratch("payload", 0)
     place.on_node(builder, "agree", nothing)
     _exchange(builder, place, Payload(nothing, lambda nodes: nothing))
+
+
+@contextlib.contextmanager
+def compared(builder: Builder, place: Place) -> Iterator[None]:
+    """Compare the calls for the steps of the body. On one node those must all be steps on the node, which compare themselves."""
+    is_one_node = len(place.layout.nodes) == 1
+    if not is_one_node:
+        agree(builder, place)
+    yield
+    if is_one_node:
+        builder.check()
 
 
 def reduce(builder: Builder, place: Place, call: Call) -> None:

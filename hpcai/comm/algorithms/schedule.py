@@ -1,4 +1,4 @@
-"""Schedules: what one rank does in one collective, as a list of steps on ranges of two buffers.
+"""Schedules: what one rank does in one collective, as a list of steps on ranges of buffers.
 
 A rank runs its steps in order. `Send` and `Receive` only start a message, and a later `Await` ends it, so folds overlap with
 transfers. Algorithms write no waits: the `Builder` puts one before each step that needs the bytes of a message in flight.
@@ -8,12 +8,15 @@ The executors (comm/executors) run schedules, and counter.py counts them.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from hpcai.comm import rank_lists
+from hpcai.core.xp import Array
 
-ARRAY, SCRATCH = 0, 1
-"""The buffers: the caller's array, and memory that the executor keeps."""
+ARRAY, SCRATCH, SOURCE = 0, 1, 2
+"""The buffers: the caller's array, memory that the executor keeps, and the input of a call that does not work in place."""
 
 MAX_IN_FLIGHT = 64
 """The number of slots for messages in flight."""
@@ -171,6 +174,7 @@ class OnNode(NamedTuple):
     kind: one of checks.NATIVE_KINDS.
     owners: the first so many local ranks own the chunks of a reduce-scatter or an all-gather.
     root: a local rank.
+    out, divisor: a reduce-scatter with `out` only reads the span, and writes this rank's chunk there, divided by `divisor`.
 
     If the ranks of the node turn out to make different calls, DIGEST becomes 0 and later such steps do nothing.
     """
@@ -180,6 +184,45 @@ class OnNode(NamedTuple):
     itemsize: int
     owners: int
     root: int
+    out: Span | None = None
+    divisor: int = 1
+
+
+PIECE_FIELDS = ("rank", "offset", "buffer", "start", "nbytes")
+"""A piece: a local rank, the offset in its offer, where the bytes go, and how many they are."""
+
+
+def piece_table(rank: Any, offset: Any, buffer: Any, start: Any, nbytes: Any) -> Array:
+    """Return a row for each piece that is not empty. The arguments are integers or arrays, which are broadcast."""
+    columns = (rank, offset, buffer, start, nbytes)
+    table = np.empty((*np.broadcast(*columns).shape, len(columns)), np.int64)
+    for index, column in enumerate(columns):
+        table[..., index] = column
+    table = table.reshape(-1, len(columns))
+    return table[table[:, -1] > 0]
+
+
+NO_PIECES = np.empty((0, len(PIECE_FIELDS)), np.int64)
+
+
+class Fetch(NamedTuple):
+    """A collective on the node, in which every rank offers a span and copies pieces of any offers. It compares as `OnNode` does.
+
+    pieces: from `piece_table`.
+    longest: no offer has more bytes.
+    is_short: whether the offers pass through shared segments, since the pieces are too short for a system call each.
+    The last two are equal on all ranks.
+    """
+
+    offer: Span
+    pieces: Array
+    longest: int
+    is_short: bool
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes that it writes."""
+        return int(self.pieces[:, -1].sum())
 
 
 class Compare(NamedTuple):
@@ -189,10 +232,10 @@ class Compare(NamedTuple):
 
 
 class Check(NamedTuple):
-    """End the call with a mismatch if DIGEST is 0. No earlier step writes the array."""
+    """End the call with a mismatch if DIGEST is 0. No earlier step writes the array, unless it has compared all ranks' calls."""
 
 
-Step = Send | Receive | Await | Fold | Copy | Pack | OnNode | Compare | Check
+Step = Send | Receive | Await | Fold | Copy | Pack | OnNode | Fetch | Compare | Check
 
 
 class Schedule(NamedTuple):
@@ -330,10 +373,17 @@ class Builder:
         for index, run in rank_lists.runs(ranks):
             self.pack(pieces._replace(chunks=run), slots._replace(first=slots.first + index), unpacks)
 
-    def on_node(self, kind: str, span: Span, itemsize: int, owners: int, root: int) -> None:
+    def on_node(
+        self, kind: str, span: Span, itemsize: int, owners: int, root: int, out: Span | None = None, divisor: int = 1
+    ) -> None:
         """Add an `OnNode`, after all messages have ended: MPI moves none while the rank is in it."""
         self.wait_for_all()
-        self._steps.append(OnNode(kind, span, itemsize, owners, root))
+        self._steps.append(OnNode(kind, span, itemsize, owners, root, out, divisor))
+
+    def fetch(self, step: Fetch) -> None:
+        """Add a `Fetch`, after all messages have ended."""
+        self.wait_for_all()
+        self._steps.append(step)
 
     def compare(self, digest: Span) -> None:
         """Add a `Compare`."""

@@ -5,17 +5,17 @@ Its waits advance the program's own messages, run signal handlers, keep the time
 
 from __future__ import annotations
 
+import itertools
 import os
 import threading
 import time
 import weakref
-from collections.abc import Callable
-from typing import NamedTuple, NoReturn
-
-import numpy as np
+from array import array
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple, NoReturn
 
 from hpcai.comm import checks
-from hpcai.comm.algorithms.schedule import Await, Check, Compare, Copy, Fold, OnNode, Pack, Receive, Send, Span
+from hpcai.comm.algorithms.schedule import SOURCE, Await, Check, Compare, Copy, Fetch, Fold, OnNode, Pack, Receive, Send, Span
 from hpcai.comm.executors.python import LANE, Routine
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
@@ -31,12 +31,16 @@ from hpcai.core.xp import FOLD_CODES, Array
 from hpcai.errors import RankFailed
 from hpcai.ops import native
 
-ACTIONS = ("SEND", "RECEIVE", "WAIT", "FOLD", "COPY", "WIDEN", "NARROW", "ON_NODE", "COMPARE", "CHECK", "PACK")
-SEND, RECEIVE, WAIT, FOLD, COPY, WIDEN, NARROW, ON_NODE, COMPARE, CHECK, PACK = range(len(ACTIONS))
+ACTIONS = ("SEND", "RECEIVE", "WAIT", "FOLD", "COPY", "WIDEN", "NARROW", "ON_NODE", "COMPARE", "CHECK", "PACK", "FETCH")
+SEND, RECEIVE, WAIT, FOLD, COPY, WIDEN, NARROW, ON_NODE, COMPARE, CHECK, PACK, FETCH = range(len(ACTIONS))
 
 
 class Row(NamedTuple):
-    """A step for the kernels (kernels/cpu/network/executor.hpp). The root of a step on the node is its `peer`."""
+    """A step for the kernels (kernels/cpu/network/executor.hpp).
+
+    ON_NODE: `peer` is the root. If `slot` is 1, `left` is the place of `out`.
+    FETCH: it has `owners` of the routine's pieces, from `slot` on. `right` is the longest offer, and `kind` is 1 if it is short.
+    """
 
     action: int
     place: int = 0
@@ -119,18 +123,19 @@ class NativeExecutor:
 
     def add(self, digest: int, routine: Routine) -> None:
         """Keep the routine of the call with this digest."""
-        rows: list[Row] = []
-        rules: list[PackRule] = []
-        for step in routine.schedule.steps:
-            if isinstance(step, Pack):
-                rows.append(Row(PACK, slot=len(rules)))
-                rules.append(_rule(step))
-            else:
-                rows.append(_row(step))
-        tables = (np.array(table, np.int64).tobytes() for table in (rows, rules))
-        dtypes = (FOLD_CODES.get(dtype, checks.BYTES) for dtype in (routine.dtype, routine.fold_dtype))
-        op = native.OPERATIONS[routine.op]
-        self.native.add(digest, *tables, routine.schedule.scratch_bytes, *dtypes, op, routine.has_fast_path, int(routine.link))
+        rows, rules, _ = _tables(routine)
+        self.native.add(digest, rows, rules, *_numbers(routine), routine.has_fast_path, int(routine.link))
+
+    def compile(self, routine: Routine) -> Any:
+        """Return what `run_compiled` takes. The caller keeps it."""
+        return self.native.compile(*_tables(routine), *_numbers(routine))
+
+    def run_compiled(self, routine: Any, digest: int, x: Array, source: Array, name: str) -> int:
+        """Run a routine on two arrays in C order. Return DONE, MISMATCH or NESTED."""
+        status: int = self.native.run_compiled(routine, digest, x, source)
+        if status and status not in (MISMATCH, NESTED):
+            self.raise_failure(status, name)
+        return status
 
     def use(self, connections: tcp_ring.TcpConnections | None) -> None:
         """Keep the connections for the routines that ask for them; None drops them."""
@@ -180,8 +185,39 @@ def _progress_of(transport: Transport) -> Callable[[], None]:
     return progress
 
 
+def _tables(routine: Routine) -> tuple[bytes, bytes, bytes]:
+    """Return the rows, the rules and the pieces of a routine, as 64-bit integers."""
+    rows: list[Row] = []
+    rules: list[PackRule] = []
+    pieces: list[bytes] = []
+    piece_count = 0
+    for step in routine.schedule.steps:
+        if isinstance(step, Pack):
+            rows.append(Row(PACK, slot=len(rules)))
+            rules.append(_rule(step))
+        elif isinstance(step, Fetch):
+            offer = Row(FETCH, _place(step.offer), right=step.longest, nbytes=step.offer.nbytes, kind=step.is_short)
+            rows.append(offer._replace(slot=piece_count, owners=len(step.pieces)))
+            pieces.append(step.pieces.tobytes())
+            piece_count += len(step.pieces)
+        else:
+            rows.append(_row(step))
+    return _as_integers(rows), _as_integers(rules), b"".join(pieces)
+
+
+def _as_integers(table: Iterable[tuple[int, ...]]) -> bytes:
+    return array("q", itertools.chain.from_iterable(table)).tobytes()
+
+
+def _numbers(routine: Routine) -> tuple[int, int, int, int]:
+    """Return a routine's scratch bytes, and the numbers of its two dtypes and of its operation."""
+    array_type = FOLD_CODES.get(routine.dtype, checks.BYTES)
+    fold_type = FOLD_CODES.get(routine.fold_dtype, checks.BYTES)
+    return routine.schedule.scratch_bytes, array_type, fold_type, checks.FOLD_NUMBERS[routine.op]
+
+
 def _place(span: Span) -> int:
-    return 2 * span.start + span.buffer
+    return -1 - span.start if span.buffer == SOURCE else 2 * span.start + span.buffer
 
 
 def _rule(step: Pack) -> PackRule:
@@ -218,9 +254,10 @@ def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) 
         case Copy(out, source):
             action = {source.nbytes: COPY, 2 * source.nbytes: WIDEN, source.nbytes / 2: NARROW}[out.nbytes]
             return Row(action, _place(out), _place(source), nbytes=out.nbytes)
-        case OnNode(kind, span, itemsize, owners, root):
+        case OnNode(kind, span, itemsize, owners, root, written, divisor):
             number = checks.NATIVE_KINDS.index(kind)
-            return Row(ON_NODE, _place(span), nbytes=span.nbytes, peer=root, kind=number, itemsize=itemsize, owners=owners)
+            row = Row(ON_NODE, _place(span), nbytes=span.nbytes, peer=root, kind=number, itemsize=itemsize, owners=owners)
+            return row if written is None else row._replace(slot=1, left=_place(written), divisor=divisor)
         case Compare(span):
             return Row(COMPARE, _place(span))
         case Check():

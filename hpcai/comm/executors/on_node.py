@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from hpcai.comm import checks
-from hpcai.comm.algorithms.schedule import OnNode, split
+from hpcai.comm.algorithms.schedule import Fetch, OnNode, split
 from hpcai.comm.executors.python import LANE, fold
 from hpcai.comm.protocols import Pending, Transport
+from hpcai.comm.transport import tree
 from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, Node
 from hpcai.core.xp import FOLD_CODES, Array
 from hpcai.ops import native
@@ -16,24 +19,38 @@ MESSAGE_BYTES = 1 << 30
 """The longest message that a transport takes."""
 
 
-def in_memory(node: Node, step: OnNode, x: Array, op: str, digest: int) -> bool:
+def in_memory(node: Node, step: OnNode | Fetch, x: Array, op: str, digest: int, buffers: Sequence[Array]) -> bool:
     """Run the step in the node's shared memory. Return False if the ranks make different calls."""
-    kind, dtype = checks.NATIVE_KINDS.index(step.kind), FOLD_CODES.get(x.dtype, checks.BYTES)
-    signed_digest = digest - (digest >> 63 << 64)
-    status = node.native.collective(kind, dtype, native.OPERATIONS[op], 1, step.root, x, [signed_digest], step.owners)
+    key = [digest - (digest >> 63 << 64)]  # as a signed integer
+    if isinstance(step, Fetch):
+        pieces = native.address(step.pieces), len(step.pieces)
+        addresses = [native.address(buffer) for buffer in buffers]
+        status = node.native.fetch(native.address(x), x.nbytes, step.longest, step.is_short, *pieces, addresses, key)
+    else:
+        codes = checks.NATIVE_KINDS.index(step.kind), FOLD_CODES.get(x.dtype, checks.BYTES), checks.FOLD_NUMBERS[op]
+        out = 0 if step.out is None else native.address(buffers[step.out.buffer]) + step.out.start
+        status = node.native.collective(*codes, step.divisor, step.root, x, key, step.owners, out)
     if status not in (DONE, MISMATCH):
         node.raise_failure(status, "a collective")
     return bool(status == DONE)
 
 
-def by_messages(node: Transport, step: OnNode, x: Array, op: str, digest: int) -> bool:
+def by_messages(node: Transport, step: OnNode | Fetch, x: Array, op: str, digest: int, buffers: Sequence[Array]) -> bool:
     """Run the step by messages between the node's ranks. Return False if they make different calls."""
     if not node.agree(divmod(digest, 1 << 32)):
         return False
+    if isinstance(step, Fetch):
+        _fetch(node, step.pieces, x, buffers)
+        return True
+    if step.out is not None:
+        x = x.copy()
     chunks = [x[split(x.size, step.owners, owner)] for owner in range(step.owners)]
     others = [rank for rank in range(node.size) if rank != node.rank]
     if step.kind in checks.REDUCING:
         _reduce_scatter(node, chunks, op)
+    if step.out is not None and node.rank < step.owners:
+        assert step.divisor == 1  # without shared memory, a single node counts as many
+        buffers[step.out.buffer][step.out.start : step.out.stop] = chunks[node.rank].view(np.uint8)
     if step.kind in ("allreduce", "allgather"):
         outgoing = dict.fromkeys(others, chunks[node.rank]) if node.rank < step.owners else {}
         _transfer(node, outgoing, {rank: chunks[rank] for rank in others if rank < step.owners})
@@ -44,6 +61,19 @@ def by_messages(node: Transport, step: OnNode, x: Array, op: str, digest: int) -
     elif step.kind == "alltoall":
         _transfer(node, {rank: chunks[rank].copy() for rank in others}, {rank: chunks[rank] for rank in others})
     return True
+
+
+def _fetch(node: Transport, pieces: Array, offer: Array, buffers: Sequence[Array]) -> None:
+    """Ask each rank for the pieces of its offer, and get them joined."""
+    for step in range(node.size):
+        source = (node.rank + step) % node.size
+        asker = (node.rank - step) % node.size
+        wanted = pieces[pieces[:, 0] == source].tolist()
+        asked = tree.shift(node, wanted, source, asker) if step else wanted
+        answer = [offer[offset : offset + nbytes] for _, offset, _, _, nbytes in asked]
+        arrived = tree.shift(node, answer, asker, source) if step else answer
+        for (_, _, buffer, start, nbytes), values in zip(wanted, arrived, strict=True):
+            buffers[buffer][start : start + nbytes] = values
 
 
 def _reduce_scatter(node: Transport, chunks: list[Array], op: str) -> None:

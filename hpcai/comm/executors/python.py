@@ -6,7 +6,7 @@ It sends the same messages as the native executor, and gives the same bytes.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ from hpcai.comm.algorithms.schedule import (
     Check,
     Compare,
     Copy,
+    Fetch,
     Fold,
     OnNode,
     Pack,
@@ -28,6 +29,7 @@ from hpcai.comm.algorithms.schedule import (
     Send,
     Span,
 )
+from hpcai.comm.checks import FOLD_NUMBERS
 from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, NOT_HERE
 from hpcai.core.xp import FOLD_CODES, Array, accumulation_dtype
@@ -43,8 +45,14 @@ MAX_ROUTINES, MAX_STEPS = 1024, 1 << 16
 LONG_ROUTINES = 64
 """So many are kept however long they are: on many nodes a training step would otherwise build its schedules again each time."""
 
-NodeCollective = Callable[[OnNode, Array, str, int], bool]
-"""Runs a step on its elements, with an operation and the call's digest. Returns False if the node's ranks differ."""
+BITWISE_UFUNCS = {"band": np.bitwise_and, "bor": np.bitwise_or, "bxor": np.bitwise_xor}
+
+NO_BYTES = np.empty(0, np.uint8)
+
+NodeCollective = Callable[[OnNode | Fetch, Array, str, int, Sequence[Array]], bool]
+"""Runs a step on its elements or its offer, with an operation, the call's digest, and the bytes of all buffers. Returns False if
+the node's ranks differ.
+"""
 
 
 class LinkKind(IntEnum):
@@ -59,7 +67,7 @@ class LinkKind(IntEnum):
 class Routine(NamedTuple):
     """A schedule with the dtype and the operation of its call.
 
-    op: "sum", "max", "min" or "prod".
+    op: one of checks.FOLD_NUMBERS.
     has_fast_path: whether the call may skip Python from now on.
     """
 
@@ -99,6 +107,18 @@ class PythonExecutor:
         self._routines[digest] = routine
         self._kept_steps += len(routine.schedule.steps)
         self._longest = max(self._longest, len(routine.schedule.steps))
+        self._reserve(routine)
+
+    def compile(self, routine: Routine) -> Routine:
+        """Return what `run_compiled` takes. The caller keeps it."""
+        return routine
+
+    def run_compiled(self, routine: Routine, digest: int, x: Array, source: Array, name: str) -> int:
+        """Run a routine on two arrays in C order. Return DONE or MISMATCH."""
+        self._reserve(routine)
+        return self._run(routine, digest, _bytes_of(x), _bytes_of(source))
+
+    def _reserve(self, routine: Routine) -> None:
         if self._scratch.size < routine.schedule.scratch_bytes:
             self._scratch = np.zeros(routine.schedule.scratch_bytes, np.uint8)
 
@@ -108,9 +128,11 @@ class PythonExecutor:
             return NOT_HERE
         return self._run(routine, digest, x.view(np.uint8) if x.nbytes else x)
 
-    def _run(self, routine: Routine, digest: int, array: Array) -> int:
+    def _run(self, routine: Routine, digest: int, array: Array, source_bytes: Array = NO_BYTES) -> int:
+        buffers = (array, self._scratch, source_bytes)
+
         def memory(span: Span) -> Array:
-            return (array if span.buffer == ARRAY else self._scratch)[span.start : span.stop]
+            return buffers[span.buffer][span.start : span.stop]
 
         own_digest = memory(DIGEST).view(np.uint64)
         own_digest[0] = digest
@@ -141,7 +163,12 @@ class PythonExecutor:
                 case OnNode(kind, span, itemsize) if node_agrees:
                     assert self.on_node is not None
                     dtype = routine.fold_dtype if kind in ("allreduce", "reduce_scatter") else np.dtype(f"V{itemsize}")
-                    node_agrees = self.on_node(step, memory(span).view(dtype), routine.op, digest)
+                    node_agrees = self.on_node(step, memory(span).view(dtype), routine.op, digest, buffers)
+                    if not node_agrees:
+                        own_digest[0] = 0
+                case Fetch(offer) if node_agrees:
+                    assert self.on_node is not None
+                    node_agrees = self.on_node(step, memory(offer), routine.op, digest, buffers)
                     if not node_agrees:
                         own_digest[0] = 0
                 case Compare(span):
@@ -158,14 +185,21 @@ class PythonExecutor:
 def fold(out: Array, left: Array, right: Array, op: str, divisor: int = 1) -> None:
     """out = (left OP right) / divisor. 16-bit floats go through f32. `out` may be an operand."""
     if native.is_native():
-        codes = FOLD_CODES[out.dtype], native.OPERATIONS[op]
+        codes = FOLD_CODES[out.dtype], FOLD_NUMBERS[op]
         operands = [native.address(left), native.address(right)]
         native.kernels().fold_ranks(*codes, [native.address(out)], operands, divisor, 0, out.size)
+        return
+    if op in BITWISE_UFUNCS:
+        BITWISE_UFUNCS[op](left, right, out=out)
         return
     result = layers.fold_into(left.astype(accumulation_dtype(out.dtype)), right, op)
     if divisor > 1:
         layers.divide_into(result.view(result.real.dtype), divisor)
     layers.cast_into(out, result)
+
+
+def _bytes_of(x: Array) -> Array:
+    return x.reshape(-1).view(np.uint8) if x.nbytes else NO_BYTES
 
 
 def _copy(out: Array, source: Array, dtype: np.dtype) -> None:

@@ -193,7 +193,7 @@ def collective(comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: in
     """Compare a call, whose arguments are valid on this rank, with the other ranks' calls, and run it."""
     if comm.size == 1:
         return
-    if x.dtype.kind == "c" and op == "prod":  # no kernel multiplies complex numbers
+    if op in checks.BIT_OPERATIONS or (x.dtype.kind == "c" and op == "prod"):  # no kernel has these folds
         _on_host_copy(comm, xp, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
         return
     if comm._device is None and not comm._mixed:
@@ -246,7 +246,7 @@ def _reduce_integers(device: Device, kind: str, flat: Array, op: str, algorithm:
 
 
 def _on_host_copy(comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-    """Run the collective on a pinned copy: for a product of complex numbers, or if only some ranks' arrays are on GPUs."""
+    """Run the collective on a pinned copy: for a fold without a kernel, or if only some ranks' arrays are on GPUs."""
     raw = pinned.empty(xp, x.nbytes)
     host_copy = np.ndarray(x.shape, x.dtype, raw, order="F" if checks.is_fortran(x) else "C")
 

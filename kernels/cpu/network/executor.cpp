@@ -26,12 +26,6 @@ constexpr double kProgress = 0.00005;   // between two looks at the headers of t
 // complete here and still lie in the library.
 constexpr double kFirstMpiPause = 0.0005, kLongestMpiPause = 0.01;
 
-std::size_t itemsize_of(Type type) {
-    constexpr std::size_t kBytes[] = {2, 2, 4, 8, 4, 8, 1, 2, 1, 2, 4, 8, 8, 16, 1};
-    static_assert(std::size(kBytes) == BYTES + 1, "one for each type");
-    return kBytes[type];
-}
-
 }  // namespace
 
 Executor::Executor(std::unique_ptr<Link> link, Node* node, bool crowded, bool has_spare_core)
@@ -75,13 +69,14 @@ void Executor::reserve(std::size_t scratch_bytes) {
     if (is_huge) madvise(scratch_, usable, MADV_HUGEPAGE);
 }
 
-Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char* array) {
+Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char* array, unsigned char* source) {
     if (in_call_) return NESTED;
     if (failure_ != DONE) return ABANDONED;
     const DefaultFloatMode mode;
     in_call_ = true;
     buffers_[0] = array;
     buffers_[1] = scratch_ + reinterpret_cast<std::uintptr_t>(array) % kLine / 16 * 16;  // copies are fastest between equal alignments
+    buffers_[2] = source;
     digest() = call_digest;
     node_key_[0] = std::int64_t(call_digest);
     is_checked_ = node_differs_ = false;
@@ -107,6 +102,7 @@ inline Status Executor::take(const Routine& routine, const Step& step) {
         case RECEIVE: return started(link_->receive(int(step.slot), int(step.peer), place, bytes));
         case WAIT: return wait(int(step.slot));
         case ON_NODE: return on_node(routine, step);
+        case FETCH: return fetch(routine, step);
         case FOLD: {
             void* const out = place;
             const void* const operands[] = {at(step.left), at(step.right)};
@@ -165,11 +161,23 @@ inline Status Executor::check(const Routine& routine) {
 Status Executor::on_node(const Routine& routine, const Step& step) {
     if (node_differs_) return DONE;
     const auto itemsize = std::size_t(step.itemsize);
-    Work work{Kind(step.kind), BYTES, routine.op, 1, int(step.peer), node_->rank, node_->size, at(step.place),
+    Work work{Kind(step.kind), BYTES, routine.op, long(step.divisor), int(step.peer), node_->rank, node_->size, at(step.place),
               std::size_t(step.nbytes) / itemsize, itemsize, int(step.owners)};
     if (work.reduces()) work.type = routine.fold_type;
+    if (step.slot) work.out = at(step.left);
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
-    const Status status = node_->collective(work, node_key_);
+    return ended_on_node(node_->collective(work, node_key_), waited_before);
+}
+
+Status Executor::fetch(const Routine& routine, const Step& step) {
+    if (node_differs_) return DONE;
+    const Fetch work{at(step.place), std::size_t(step.nbytes), std::size_t(step.right), step.kind != 0,
+                     routine.pieces.data() + step.slot, std::size_t(step.owners), buffers_};
+    const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
+    return ended_on_node(node_->fetch(work, node_key_), waited_before);
+}
+
+inline Status Executor::ended_on_node(Status status, double waited_before) {
     count_wait(node_->barrier.waited_s.load(std::memory_order_relaxed) - waited_before);
     if (status == MISMATCH && !is_checked_) {
         node_differs_ = true;

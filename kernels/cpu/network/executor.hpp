@@ -13,13 +13,13 @@ namespace hpcai::cpu {
 
 #define HPCAI_ACTIONS(EACH) \
     EACH(SEND) EACH(RECEIVE) EACH(WAIT) EACH(FOLD) EACH(COPY) EACH(WIDEN) EACH(NARROW) EACH(ON_NODE) EACH(COMPARE) EACH(CHECK) \
-    EACH(PACK)
+    EACH(PACK) EACH(FETCH)
 enum Action : int { HPCAI_ACTIONS(HPCAI_MEMBER) };
 
-// A step as `Row` in hpcai/comm/executors/native.py has it. A place is 2 * offset in the array, or 2 * offset + 1 in the scratch.
+// A step as `Row` in hpcai/comm/executors/native.py has it. A place is 2 * offset in the array, 2 * offset + 1 in the scratch, or
+// -1 - offset in the source.
 #define HPCAI_STEP(EACH) \
     EACH(action) EACH(place) EACH(left) EACH(right) EACH(nbytes) EACH(slot) EACH(peer) EACH(divisor) EACH(kind) EACH(itemsize) EACH(owners)
-#define HPCAI_INTEGER(NAME) std::int64_t NAME;
 struct Step { HPCAI_STEP(HPCAI_INTEGER) };
 
 // As `PackRule` there. A step PACK has the index of its rule as its `slot`.
@@ -42,6 +42,7 @@ struct Routine {
     Op op;
     bool has_fast_path;  // whether the call may skip Python from now on
     LinkKind link;
+    std::vector<Piece> pieces;  // of all steps FETCH
 };
 
 class Executor {
@@ -55,7 +56,9 @@ public:
     // Keep the routine of the call with this digest. Old routines are dropped when there are too many.
     void add(std::uint64_t digest, Routine routine);
     const Routine* find(std::uint64_t digest) const;
-    Status run(const Routine& routine, std::uint64_t digest, unsigned char* array);
+    Status run(const Routine& routine, std::uint64_t digest, unsigned char* array, unsigned char* source = nullptr);
+    // Make room for a routine that the caller keeps. Not within a call.
+    void reserve(std::size_t scratch_bytes);
 
     bool in_call() const { return in_call_; }
     // DONE, or the reason for which this rank has left a call half-way. Later calls end with ABANDONED.
@@ -77,13 +80,14 @@ public:
     static inline std::atomic<bool> computing{false};
 
 private:
-    unsigned char* at(std::int64_t place) const { return buffers_[place & 1] + (place >> 1); }
+    unsigned char* at(std::int64_t place) const { return place < 0 ? buffers_[2] + ~place : buffers_[place & 1] + (place >> 1); }
     std::uint64_t& digest() const { return *reinterpret_cast<std::uint64_t*>(buffers_[1] + kDigestOffset); }
-    void reserve(std::size_t scratch_bytes);
     Status take(const Routine& routine, const Step& step);
     void pack(const Routine& routine, const PackRule& rule);
     Status check(const Routine& routine);
     Status on_node(const Routine& routine, const Step& step);
+    Status fetch(const Routine& routine, const Step& step);
+    Status ended_on_node(Status status, double waited_before);
     Status started(int error);
     Status poll(int slot, bool& complete);
     Status wait(int slot);
@@ -98,7 +102,7 @@ private:
     const bool has_spare_core_;
     std::unordered_map<std::uint64_t, Routine> routines_;
     std::size_t kept_steps_ = 0, longest_routine_ = 0;
-    unsigned char* buffers_[2] = {};  // the array and the scratch of the running call
+    unsigned char* buffers_[kBuffers] = {};  // of the running call
     unsigned char *mapping_ = nullptr, *scratch_ = nullptr;
     std::size_t mapping_bytes_ = 0, scratch_bytes_ = 0;
     Status failure_ = DONE;

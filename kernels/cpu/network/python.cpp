@@ -7,6 +7,7 @@
 #include <cstring>
 
 #include "../node/python.hpp"
+#include "../signature.hpp"
 #include "executor.hpp"
 
 namespace nb = nanobind;
@@ -72,7 +73,35 @@ void add(PythonExecutor& executor, std::uint64_t digest, nb::bytes steps, nb::by
          int fold_type, int op, bool has_fast_path, int link) {
     if (executor.in_call()) return;
     executor.add(digest, {records_of<Step>(steps), records_of<PackRule>(rules), scratch_bytes, Type(array_type), Type(fold_type), Op(op),
-                          has_fast_path, LinkKind(link)});
+                          has_fast_path, LinkKind(link), {}});
+}
+
+// A routine that Python keeps.
+Routine compile(nb::bytes steps, nb::bytes rules, nb::bytes pieces, std::size_t scratch_bytes, int array_type, int fold_type, int op) {
+    return {records_of<Step>(steps), records_of<PackRule>(rules), scratch_bytes, Type(array_type), Type(fold_type), Op(op),
+            false, LinkKind::MESSAGES, records_of<Piece>(pieces)};
+}
+
+unsigned char* data_of(nb::handle array) {
+    void* data = address_of(array.ptr());
+    if (!data) throw nb::python_error();
+    return static_cast<unsigned char*>(data);
+}
+
+int run_compiled(PythonExecutor& executor, const Routine& routine, std::uint64_t digest, nb::handle array, nb::handle source) {
+    if (executor.in_call()) return NESTED;
+    unsigned char* const written = data_of(array);
+    unsigned char* const read = data_of(source);
+    executor.reserve(routine.scratch_bytes);
+    PyThreadState* state = PyEval_SaveThread();
+    const Status status = executor.run(routine, digest, written, read);
+    PyEval_RestoreThread(state);
+    if (std::exchange(executor.must_keep_array, false)) {
+        array.inc_ref();
+        source.inc_ref();
+    }
+    if (status == INTERRUPTED) throw nb::python_error();
+    return status;
 }
 
 // NOT_HERE: there is no routine for this digest.
@@ -93,12 +122,15 @@ void serve_python(PythonExecutor& executor, unsigned long main_thread, nb::dict 
 
 void add_executor(nb::module_& module) {
     module.def("set_computing", [](bool computing) { Executor::computing = computing; });
+    nb::class_<Routine>(module, "Routine");
     using E = PythonExecutor;
     nb::class_<E>(module, "Executor")
         .def("__init__", &construct, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg().none(), nb::arg(), nb::arg(),
              nb::keep_alive<1, 7>())
         .def_prop_ro("try_fast_path", &bind_fast_path<E, try_fast_path>)
         .def("add", &add)
+        .def_static("compile", &compile)
+        .def("run_compiled", &run_compiled)
         .def("run", &run_known, nb::arg(), nb::arg(), nb::arg().none())
         .def("connect", [](E& executor, int right, int left) { executor.connections = std::make_unique<TcpLink>(right, left); })
         .def("disconnect", [](E& executor) { executor.connections.reset(); })

@@ -50,6 +50,21 @@ bool Attach::run(const Work& work, int announcement) {
     return copied;
 }
 
+bool Attach::run(const Fetch& fetch, int announcement) {
+    announcement_ = announcement;
+    for (const Piece& piece : fetch) {
+        const auto bytes = std::size_t(piece.nbytes);
+        const int r = int(piece.rank);
+        if (r == rank_) {
+            copy(fetch.target(piece), fetch.offer + piece.offset, bytes);
+            continue;
+        }
+        for (std::size_t at = 0; at < bytes; at += kLongest)
+            if (!copy_piece(READ, r, array_of(r) + piece.offset + at, fetch.target(piece) + at, std::min(kLongest, bytes - at))) return false;
+    }
+    return true;
+}
+
 // Fetch each piece of this rank's chunk from all ranks, fold it, and write it back to all.
 bool Attach::reduce(const Work& work) {
     const auto [first, last] = work.part(rank_);

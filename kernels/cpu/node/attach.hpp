@@ -20,6 +20,7 @@ public:
     // Do this rank's part of the work, in the arrays of the announcements with this index. False if a copy was denied or
     // cancelled.
     bool run(const Work& work, int announcement);
+    bool run(const Fetch& fetch, int announcement);
     // After this rank has left: empty the copies that other ranks have prepared, so that a rank that is frozen before its system
     // call copies nothing when it thaws.
     void cancel_copies();

@@ -9,6 +9,7 @@
 //   all others                              ATTACH         attach.cpp  2                  1 each way            1 or 2 a peer and 64 KiB (c)
 //
 // (a) 2 above Ring::unshared_bytes. (b) 2 in an all-reduce of more than 3 ranks. (c) All-gather and broadcast: 1 a peer and 16 MiB.
+// A Fetch takes STAGE if its pieces are short or there is no cross-memory attach, else ATTACH.
 // Waits beyond a microsecond make system calls on every path. All paths fold in the order of the ranks, and so give the same bytes.
 #include "node.hpp"
 
@@ -40,6 +41,15 @@ Status Node::collective(const Work& work, const std::int64_t* key) {
     const DefaultFloatMode mode;
     in_call_ = true;
     const Status status = run(work, key);
+    in_call_ = false;
+    return status;
+}
+
+Status Node::fetch(const Fetch& fetch, const std::int64_t* key) {
+    if (in_call_) return NESTED;
+    if (barrier.failure() != DONE) return ABANDONED;
+    in_call_ = true;
+    const Status status = run(fetch, key);
     in_call_ = false;
     return status;
 }
@@ -77,6 +87,32 @@ Status Node::run(const Work& work, const std::int64_t* key) {
     }
 }
 
+// A rank that leaves need not protect its offer: the others only read it, and then fail at the closing barrier.
+Status Node::run(const Fetch& fetch, const std::int64_t* key) {
+    const bool is_staged = fetch.is_short || !attaches;
+    if (is_staged) ring.put(fetch, 0);
+    const std::uint64_t digest = checks ? digest_of(key) : 0;
+    ++calls_;
+    Announcement& mine = announced(rank);
+    mine.digest = digest;
+    mine.place = -1;
+    mine.address = reinterpret_cast<std::uintptr_t>(fetch.offer);
+
+    Release& release = slots_[barrier.gathers() ? barrier.leader : rank].release;
+    if (!barrier.pass(turn(), [&] { release.agreement = compare(); })) return barrier.failure();
+    if (!(barrier.gathers() ? release.agreement : compare()).same_call) return MISMATCH;
+    if (is_staged) return ring.run(fetch) ? DONE : barrier.failure();
+    mine.denied = !attach.run(fetch, turn());
+    return barrier.pass() ? close_attach() : barrier.failure();
+}
+
+// After the closing barrier of cross-memory copies.
+inline Status Node::close_attach() const {
+    for (int r = 0; r < size; ++r)
+        if (announced(r).denied) return UNREACHED;
+    return DONE;
+}
+
 inline Agreement Node::compare() const {
     const Announcement& mine = announced(rank);
     Agreement agreement{true, mine.place >= 0, true};
@@ -111,9 +147,7 @@ Status Node::work_in_others(const Work& work, Path path) {
     if (path == ATTACH) announced(rank).denied = !attach.run(work, turn());
     else heap.run(work, announced(rank).place);
     if (!barrier.pass()) return protect_array(work, opening);
-    for (int r = 0; r < size && path == ATTACH; ++r)
-        if (announced(r).denied) return UNREACHED;
-    return DONE;
+    return path == ATTACH ? close_attach() : DONE;
 }
 
 // This rank has left, and its program may now reuse the array. Ranks that pass the opening barrier from now on leave too; those that

@@ -16,6 +16,7 @@ public:
 
     // Compare the key with the other ranks' keys, then do the work. Allocates nothing.
     Status collective(const Work& work, const std::int64_t* key);
+    Status fetch(const Fetch& fetch, const std::int64_t* key);
     bool in_call() const { return in_call_; }
 
     const int rank, size;
@@ -38,6 +39,8 @@ private:
     enum Path { NOTHING, FOLD_INLINE, STAGE, WORK_IN_PLACE, ATTACH };
 
     Status run(const Work& work, const std::int64_t* key);
+    Status run(const Fetch& fetch, const std::int64_t* key);
+    Status close_attach() const;
     int turn() const { return int(calls_ % 2); }
     Announcement& announced(int r) const { return slots_[r].announcements[turn()]; }
     Agreement compare() const;

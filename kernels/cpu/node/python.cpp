@@ -47,8 +47,8 @@ struct Names {
 };
 
 Names<6> kinds{{}, {"agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"}};  // as Kind
-Names<6> operations{{}, {"", "sum", "mean", "max", "min", "prod"}};  // as OPERATIONS of hpcai/comm/checks.py
-const Op kFolds[] = {SUM, SUM, SUM, MAX, MIN, PROD};
+Names<9> operations{{}, {"", "sum", "mean", "max", "min", "prod", "band", "bor", "bxor"}};  // OPERATIONS of hpcai/comm/checks.py begins so
+const Op kFolds[] = {SUM, SUM, SUM, MAX, MIN, PROD, BAND, BOR, BXOR};
 constexpr int kMean = 2;
 
 std::int64_t dtype_codes[NPY_NTYPES_LEGACY];  // -1: of another kind
@@ -113,6 +113,20 @@ int collective(PythonNode& node, int kind, int type, int op, long divisor, int r
     return run(node, work, key.data(), array.ptr());
 }
 
+// pieces: the address of `count` of them. The caller keeps all memory alive.
+int fetch(PythonNode& node, Address offer, std::size_t offer_bytes, std::size_t longest, bool is_short, Address pieces, std::size_t count,
+          const std::array<Address, kBuffers>& addresses, std::vector<std::int64_t> key) {
+    unsigned char* buffers[kBuffers];
+    for (int i = 0; i < kBuffers; ++i) buffers[i] = reinterpret_cast<unsigned char*>(addresses[i]);
+    const Fetch work{reinterpret_cast<unsigned char*>(offer), offer_bytes, longest, is_short, reinterpret_cast<Piece*>(pieces), count, buffers};
+    key.resize(kKey);
+    PyThreadState* state = PyEval_SaveThread();
+    const Status status = node.fetch(work, key.data());
+    PyEval_RestoreThread(state);
+    if (status == INTERRUPTED) throw nb::python_error();
+    return status;
+}
+
 int agree(PythonNode& node, std::vector<std::int64_t> key) {
     key.resize(kKey);
     return run(node, {AGREE, BYTES, SUM, 1, 0, node.rank, node.size, nullptr, 0, 1, node.size}, key.data(), Py_None);
@@ -143,6 +157,7 @@ bool read_plain_call(unsigned long caller, int size, PyObject* const* arguments,
     if (reduces != (operation > 0) || (reduces && code >= BYTES)) return false;
     // Python takes a mean of integers in two parts (integer_mean_into of hpcai/comm/checks.py), and refuses to order complex numbers.
     if (code >= I32 && (code < C64 ? operation == kMean : kFolds[operation] == MAX || kFolds[operation] == MIN)) return false;
+    if (kFolds[operation] >= BAND && (code < I32 || code > UI64)) return false;
     const long chosen = PyLong_CheckExact(root) ? PyLong_AsLong(root) : -1;
     if (chosen < 0 || chosen >= size) {
         PyErr_Clear();
@@ -186,6 +201,7 @@ void add_node(nb::module_& module) {
         .def("collective", &collective, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
              nb::arg("out") = 0)
         .def("agree", &agree)
+        .def("fetch", &fetch)
         .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())
         .def_rw("caller", &N::caller)
         .def_ro("fast_calls", &N::fast_calls)

@@ -69,6 +69,46 @@ bool Ring::run(const Work& work, bool has_first) {
     return true;
 }
 
+std::size_t Ring::step(const Fetch& fetch) const { return std::min(fetch.longest, size_ > 2 ? kSegment : kSegment / 4); }
+
+// The bytes of a rank's offer that a round passes. Ranks begin at different places, or one reader would get all data of a round.
+Range Ring::window(const Fetch& fetch, int rank, std::size_t round) const {
+    const std::size_t length = step(fetch);
+    if (length == fetch.longest) return {0, length};
+    const std::size_t rounds = (fetch.longest + length - 1) / length;
+    const std::size_t from = (round + rounds * unsigned(rank) / unsigned(size_)) % rounds * length;
+    return {from, from + length};
+}
+
+void Ring::put(const Fetch& fetch, std::size_t round) {
+    const auto [from, to] = window(fetch, rank_, round);
+    if (from < fetch.offer_bytes) copy(segment(rank_, step(fetch)), fetch.offer + from, std::min(to, fetch.offer_bytes) - from);
+}
+
+bool Ring::run(const Fetch& fetch) {
+    const std::size_t length = step(fetch);
+    for (std::size_t round = 0; round * length < fetch.longest; ++round) {
+        if (round > 0) {
+            put(fetch, round);
+            if (!barrier_.pass()) return false;
+        }
+        for (const Piece& piece : fetch) {
+            const int r = int(piece.rank);
+            const auto offset = std::size_t(piece.offset);
+            const auto [first, last] = window(fetch, r, round);
+            const std::size_t from = std::max(first, offset);
+            const std::size_t to = std::min(last, offset + std::size_t(piece.nbytes));
+            if (from >= to) continue;
+            unsigned char* const target = fetch.target(piece) + (from - offset);
+            if (r == rank_) copy(target, fetch.offer + from, to - from);
+            else if (claims()) copy_claiming(target, segment(r, length) + (from - first), to - from);
+            else copy(target, segment(r, length) + (from - first), to - from);
+        }
+        advance(length);
+    }
+    return true;
+}
+
 // An all-gather of two ranks: each copies the other's segment and its own next one at the same time.
 bool Ring::gather_both_ways(const Work& work, bool has_first) {
     if (!has_first) {

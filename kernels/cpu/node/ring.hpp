@@ -23,6 +23,10 @@ public:
     // has_first: each rank has put its first segment before the opening barrier. False if a barrier failed.
     bool run(const Work& work, bool has_first);
 
+    // The same for a fetch, whose offers pass through the rings in rounds. The first is put before the opening barrier.
+    void put(const Fetch& fetch, std::size_t round);
+    bool run(const Fetch& fetch);
+
     // In an all-gather each of two ranks copies its own segments and the other's in turn, which pays on AMD's processors. Equal on
     // all ranks.
     bool both_ways = on_amd();
@@ -40,6 +44,8 @@ private:
     bool shares_folds(const Work& work) const { return work.kind == ALLREDUCE && size_ > kFew && work.bytes() > unshared_bytes; }
     Range share(std::size_t bytes, int rank) const;
 
+    std::size_t step(const Fetch& fetch) const;
+    Range window(const Fetch& fetch, int rank, std::size_t round) const;
     std::size_t total_bytes(const Work& work) const;
     std::size_t step(const Work& work) const;
     std::size_t segment_bytes(const Work& work, std::size_t at) const;

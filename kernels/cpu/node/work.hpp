@@ -92,4 +92,27 @@ struct Work {
     }
 };
 
+// The buffers of a schedule, as in hpcai/comm/algorithms/schedule.py: the array, the scratch, and the input that is only read.
+constexpr int kBuffers = 3;
+
+// Bytes that a rank copies from the offer of a rank, itself included, to one of its buffers. As PIECE_FIELDS there.
+#define HPCAI_PIECE(EACH) EACH(rank) EACH(offset) EACH(buffer) EACH(start) EACH(nbytes)
+#define HPCAI_INTEGER(NAME) std::int64_t NAME;
+struct Piece { HPCAI_PIECE(HPCAI_INTEGER) };
+
+// A collective in which every rank offers bytes, and copies the pieces that it wants. It never writes to another rank.
+struct Fetch {
+    const unsigned char* offer;
+    std::size_t offer_bytes;
+    std::size_t longest;  // no rank's offer has more bytes; equal on all ranks
+    bool is_short;        // the pieces are too short for a system call each; equal on all ranks
+    const Piece* pieces;
+    std::size_t count;
+    unsigned char* const* buffers;
+
+    const Piece* begin() const { return pieces; }
+    const Piece* end() const { return pieces + count; }
+    unsigned char* target(const Piece& piece) const { return buffers[piece.buffer] + piece.start; }
+};
+
 }  // namespace hpcai::cpu

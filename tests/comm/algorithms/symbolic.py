@@ -9,14 +9,32 @@ from collections import defaultdict, deque
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Await, Check, Compare, Copy, Fold, OnNode, Pack, Receive, Send, split
+from hpcai.comm.algorithms.schedule import (
+    ARRAY,
+    DIGEST,
+    SOURCE,
+    Await,
+    Check,
+    Compare,
+    Copy,
+    Fetch,
+    Fold,
+    OnNode,
+    Pack,
+    Receive,
+    Send,
+    Span,
+    split,
+)
 
 
 class Simulation:
-    def __init__(self, layout, schedules, arrays, digests=None):
+    def __init__(self, layout, schedules, arrays, digests=None, sources=None):
         self.layout, self.schedules = layout, schedules
         rng = np.random.default_rng(1)
         self.buffers = [(x.copy(), symbols(rng, schedule.scratch_bytes)) for x, schedule in zip(arrays, schedules, strict=True)]
+        if sources is not None:
+            self.buffers = [(*buffers, source) for buffers, source in zip(self.buffers, sources, strict=True)]
         self.digests = digests or [1] * layout.size
         for rank, digest in enumerate(self.digests):
             self.memory(rank, DIGEST)[:] = digest
@@ -45,6 +63,7 @@ class Simulation:
 
         def touch(span, writes):
             assert is_checked or not (writes and span.buffer == ARRAY), "the array changes before the check"
+            assert not (writes and span.buffer == SOURCE), "the source changes"
             for _, message in in_flight.values():
                 assert not ((writes or isinstance(message, Receive)) and span.overlaps(message.span)), "used too early"
             return self.memory(rank, span)
@@ -69,7 +88,11 @@ class Simulation:
                         touch(out, True)[:] = resized(touch(source, False), out.nbytes, self.schedules[rank].widens)
                 case OnNode() if rank not in self.node_differs:
                     assert not in_flight
-                    touch(step.span, True)
+                    touch(step.span if step.out is None else step.out, True)
+                    yield from self.on_node(rank, step)
+                case Fetch():
+                    assert is_checked
+                    assert not in_flight
                     yield from self.on_node(rank, step)
                 case Compare(span):
                     if (touch(span, False) != touch(DIGEST, True)).any():
@@ -107,11 +130,35 @@ class Simulation:
                 self.node_differs.update(ranks)
                 for other in ranks:
                     self.memory(other, DIGEST)[:] = 0
+            elif isinstance(step, Fetch):
+                self.fetch({other: arrived[other] for other in ranks})
             else:
-                assert len({other._replace(span=other.span.nbytes) for other in arrived.values()}) == 1
-                collective(step, [self.memory(other, arrived[other].span) for other in ranks])
+                assert len({other._replace(span=other.span.nbytes, out=None) for other in arrived.values()}) == 1
+                self.collective({other: arrived[other] for other in ranks})
         while len(arrived) < len(ranks):
             yield True
+
+    def collective(self, steps):
+        arrays = [self.memory(rank, step.span) for rank, step in steps.items()]
+        first = next(iter(steps.values()))
+        if first.out is None:
+            collective(first, arrays)
+            return
+        chunks = first.span._replace(start=0, stop=first.span.nbytes).cut(first.owners, first.itemsize)
+        for (rank, step), chunk in zip(steps.items(), chunks, strict=False):
+            self.memory(rank, step.out)[:] = divided(np.sum(arrays, 0)[chunk.start : chunk.stop], step.divisor)
+
+    def fetch(self, steps):
+        assert len({(step.longest, step.is_short) for step in steps.values()}) == 1
+        offers = [self.memory(rank, step.offer) for rank, step in steps.items()]
+        for rank, step in steps.items():
+            assert step.offer.nbytes <= step.longest
+            for owner, offset, buffer, start, nbytes in step.pieces.tolist():
+                target = Span(buffer, start, start + nbytes)
+                assert buffer != SOURCE
+                assert offset + nbytes <= len(offers[owner])
+                assert not (step.offer.nbytes and target.overlaps(step.offer))
+                self.memory(rank, target)[:] = offers[owner][offset : offset + nbytes]
 
 
 def collective(step, arrays):

@@ -13,9 +13,9 @@ from hpcai.errors import LaunchError, UsageError
 
 EXPECTED = "a communicator of mpi4py or petsc4py, a Fortran handle (int) or a C handle (ctypes.c_void_p)"
 
-OPERATIONS = {"SUM": "sum", "PROD": "prod", "MAX": "max", "MIN": "min"}
+OPERATIONS = {name.upper(): name for name in ("sum", "prod", "max", "min", "band", "bor", "bxor", "land", "lor", "lxor")}
 LOGICAL_OPERATIONS = {"LOR": "max", "LAND": "min"}
-"""The names of mpi4py's operations in hpcai: for all arrays, and for arrays of bool."""
+"""The names of mpi4py's operations in hpcai: for all arrays, and in their place for arrays of bool."""
 
 
 def operation(op: Any, x: Any) -> str | None:

@@ -1,0 +1,216 @@
+"""The calls that do not work in place against mpi4py's, interleaved in one job.
+
+    mpirun -n 2 python -m bench.mpi_calls                           # on a node
+    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.mpi_calls    # MPI's shared memory stands in for a fast fabric
+
+A size is that of a rank's array of f32, or of its row in a scatter; uneven parts have half to one and a half times the mean. Both
+sides write to an array that exists. In `allgatherv` and `alltoallv` both exchange the counts first; in the rows "known" MPI has
+them already, and in the rows "changing" no counts recur soon. Every result is compared with MPI's first. A ratio is the median
+over the rounds of MPI's time divided by hpcai's.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import statistics
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+import hpcai
+from bench.harness import bind_to_core, interleaved, machine, size_of, some_of
+from hpcai.comm import plans
+from hpcai.comm.communicator import Communicator
+from hpcai.core.xp import Array
+from hpcai.doctor.tuning import format_size
+
+SIZES = sorted([*(8 << power for power in range(1, 23, 2)), 48 << 10, 96 << 10, 3 << 20])
+SHOWN = (16, 4 << 10, 64 << 10, 256 << 10, 3 << 20, 16 << 20)
+ROOTED_BYTES = 64 << 10
+TURN_S = 0.004
+
+
+class Sides(NamedTuple):
+    """The two calls, and the array to which both write."""
+
+    hpcai: Callable[[], Any]
+    mpi: Callable[[], Any]
+    out: Array
+
+
+def values(comm: Communicator, *shape: int, dtype: Any = np.float32) -> Array:
+    return ((np.arange(np.prod(shape), dtype=np.int32) + comm.rank) % 13).astype(dtype).reshape(shape)
+
+
+def reduce(comm: Communicator, world: Any, n: int) -> Sides:
+    x = values(comm, n)
+    out = np.zeros_like(x)
+    return Sides(lambda: comm.reduce(x, out=out), lambda: world.Reduce(x, out), out)
+
+
+def gather(comm: Communicator, world: Any, n: int) -> Sides:
+    x = values(comm, n)
+    out = values(comm, comm.size, n)
+    return Sides(lambda: comm.gather(x, out=out), lambda: world.Gather(x, out), out)
+
+
+def scatter(comm: Communicator, world: Any, n: int) -> Sides:
+    x = values(comm, comm.size, n)
+    out = values(comm, n)
+    return Sides(lambda: comm.scatter(x, out=out), lambda: world.Scatter(x, out), out)
+
+
+def allreduce(comm: Communicator, world: Any, n: int) -> Sides:
+    x = values(comm, n)
+    out = np.zeros_like(x)
+    return Sides(lambda: comm.allreduce(x, out=out), lambda: world.Allreduce(x, out), out)
+
+
+def allgather(comm: Communicator, world: Any, n: int) -> Sides:
+    x = values(comm, n)
+    out = values(comm, comm.size, n)
+    return Sides(lambda: comm.allgather(x, out), lambda: world.Allgather(x, out), out)
+
+
+def alltoall(comm: Communicator, world: Any, n: int) -> Sides:
+    x = values(comm, comm.size, max(1, n // comm.size))
+    out = np.zeros_like(x)
+    return Sides(lambda: comm.alltoall(x, out), lambda: world.Alltoall(x, out), out)
+
+
+def bitwise(comm: Communicator, world: Any, n: int) -> Sides:
+    from mpi4py import MPI
+
+    x = values(comm, n, dtype=np.int32)
+    out = np.zeros_like(x)
+    return Sides(lambda: comm.allreduce(x, "bor", out=out), lambda: world.Allreduce(x, out, MPI.BOR), out)
+
+
+def number(comm: Communicator, world: Any, n: int) -> Sides:
+    return Sides(lambda: comm.allreduce(0.5), lambda: world.allreduce(0.5), np.zeros(0))
+
+
+def allgatherv(comm: Communicator, world: Any, n: int, is_known: bool = False) -> Sides:
+    counts = np.linspace(n / 2, 3 * n / 2, comm.size).astype(np.int64)
+    x = values(comm, counts[comm.rank])
+    out = values(comm, counts.sum())
+    own_count = counts[comm.rank : comm.rank + 1].copy()
+
+    def by_mpi() -> None:
+        if not is_known:
+            world.Allgather(own_count, counts)
+        world.Allgatherv(x, [out, counts])
+
+    return Sides(lambda: comm.allgatherv(x, out=out), by_mpi, out)
+
+
+def alltoallv(comm: Communicator, world: Any, n: int, is_known: bool = False) -> Sides:
+    sent = np.roll(np.linspace(n / 2, 3 * n / 2, comm.size) // comm.size, comm.rank).astype(np.int64)
+    received = comm.alltoall(sent.copy())
+    x = values(comm, sent.sum())
+    out = values(comm, received.sum())
+
+    def by_mpi() -> None:
+        if not is_known:
+            world.Alltoall(sent, received)
+        world.Alltoallv([x, sent], [out, received])
+
+    return Sides(lambda: comm.alltoallv(x, sent, out=out), by_mpi, out)
+
+
+def changing_allgatherv(comm: Communicator, world: Any, n: int) -> Sides:
+    """Rank 0's count takes more values in turn than a communicator keeps plans."""
+    extras = range(plans.MAX_PLANS + 1)
+    x = values(comm, n + extras[-1])
+    out = values(comm, comm.size * n + extras[-1])
+    arguments = [(x[: n + extra * (comm.rank == 0)], out[: comm.size * n + extra]) for extra in extras]
+    ours = itertools.cycle(arguments)
+    theirs = itertools.cycle(arguments)
+    counts = np.zeros(comm.size, np.int64)
+
+    def by_hpcai() -> None:
+        rows, joined = next(ours)
+        comm.allgatherv(rows, out=joined)
+
+    def by_mpi() -> None:
+        rows, joined = next(theirs)
+        world.Allgather(np.array([len(rows)]), counts)
+        world.Allgatherv(rows, [joined, counts])
+
+    return Sides(by_hpcai, by_mpi, out)
+
+
+class Row(NamedTuple):
+    """What makes the sides for n elements, and the sizes that count."""
+
+    sides: Callable[[Communicator, Any, int], Sides]
+    from_bytes: int = 0
+    to_bytes: int = SIZES[-1]
+
+
+ROWS = {
+    "reduce": Row(reduce, ROOTED_BYTES),
+    "gather": Row(gather, ROOTED_BYTES),
+    "scatter": Row(scatter, ROOTED_BYTES),
+    "allgatherv": Row(allgatherv),
+    "alltoallv": Row(alltoallv),
+    "allreduce-out": Row(allreduce),
+    "allgather-out": Row(allgather),
+    "alltoall-out": Row(alltoall),
+    "bor-out": Row(bitwise),
+    "number": Row(number, to_bytes=SIZES[0]),
+    "allgatherv-known": Row(partial(allgatherv, is_known=True)),
+    "alltoallv-known": Row(partial(alltoallv, is_known=True)),
+    "allgatherv-changing": Row(changing_allgatherv),
+}
+
+
+def measure(comm: Communicator, name: str, nbytes: int, rounds: int) -> tuple[float, float]:
+    """Return hpcai's seconds for a call, and the ratio."""
+    sides = ROWS[name].sides(comm, comm.mpi, nbytes // 4)
+    results = []
+    for call in (sides.hpcai, sides.mpi):
+        sides.out[...] = 0
+        call()
+        results.append(sides.out.copy())
+    if not np.array_equal(*results):
+        raise SystemExit(f"{name} of {nbytes} bytes differs from MPI's")
+    both = {"hpcai": sides.hpcai, "mpi": sides.mpi}
+    once_s = statistics.median(interleaved(comm, both, 1, 2)["hpcai"])
+    calls = max(2, min(2000, int(TURN_S / once_s)))
+    times = interleaved(comm, both, rounds, calls, uncounted=max(1, calls // 4))
+    return statistics.median(times["hpcai"]), float(np.median(np.divide(times["mpi"], times["hpcai"])))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="bench.mpi_calls", description=__doc__.splitlines()[0])
+    parser.add_argument("--rows", default=",".join(ROWS), type=some_of(*ROWS), help=", ".join(ROWS))
+    parser.add_argument("-e", "--end", type=size_of, default=SIZES[-1], help="largest size in bytes (K, M, G)")
+    parser.add_argument("-n", "--rounds", type=int, default=7, help="turns of each side")
+    parser.add_argument("--all-sizes", action="store_true", help="show the time and the ratio at every size")
+    arguments = parser.parse_args()
+    comm = hpcai.init()
+    bind_to_core(comm)
+    say = print if comm.rank == 0 else lambda line: None
+    say(f"{comm.layout}. {machine(comm)}\n")
+    say(f"| | {' | '.join(map(format_size, SHOWN))} | mean | lowest |\n{'|---' * (len(SHOWN) + 3)}|")
+    for name in arguments.rows.split(","):
+        row = ROWS[name]
+        sizes = [size for size in SIZES if row.from_bytes <= size <= min(row.to_bytes, arguments.end)]
+        if not sizes:
+            continue
+        results = {size: measure(comm, name, size, arguments.rounds) for size in sizes}
+        ratios = {size: ratio for size, (_, ratio) in results.items()}
+        cells = " | ".join(f"{ratios[size]:.2f}" if size in ratios else "" for size in SHOWN)
+        lowest = min(ratios, key=ratios.__getitem__)
+        mean = statistics.geometric_mean(ratios.values())
+        say(f"| {name} | {cells} | {mean:.2f} | {ratios[lowest]:.2f} at {format_size(lowest)} |")
+        if arguments.all_sizes:
+            say("; ".join(f"{format_size(size)}: {1e6 * time:.1f} us, {ratio:.2f}" for size, (time, ratio) in results.items()))
+
+
+if __name__ == "__main__":
+    main()

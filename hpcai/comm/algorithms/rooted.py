@@ -1,0 +1,295 @@
+"""Collectives with a root, in two levels. They read SOURCE, and write their result to ARRAY.
+
+In a gather or a scatter one rank of each node, its *leader*, sends and receives for the whole node. Nodes with little data form
+groups that pass it along a binomial tree, so the root's messages are few or long. A reduction is folded on each node, and then
+runs up a binary tree along each rail, segment by segment.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.comm import rank_lists
+from hpcai.comm.algorithms import opening
+from hpcai.comm.algorithms.hierarchical import BYTES_PER_PEER, RANKS_PER_OWNER, Place
+from hpcai.comm.algorithms.schedule import (
+    ARRAY,
+    NO_PIECES,
+    SOURCE,
+    Builder,
+    Call,
+    ChunkPieces,
+    Slots,
+    Span,
+    ceil_div,
+    piece_table,
+    split,
+)
+from hpcai.comm.layout import NodeLayout
+from hpcai.comm.transport import tree
+
+GROUP_BYTES = 256 << 10
+"""Nodes form groups with at most so many bytes. For longer messages, passing them on costs more than the root saves."""
+
+WINDOW_BYTES = 8 << 20
+"""The longest message of a gather or a scatter, and so the most that a leader holds for other ranks."""
+
+RAIL_BYTES = 4 << 10
+"""A reduction has so few rails that each has at least so many bytes."""
+
+
+class Route(NamedTuple):
+    """A leader's place in a gather or a scatter.
+
+    parent: the leader towards the root; None for the root.
+    nodes: those whose data passes this leader.
+    children: the nodes of each subtree, whose first node's leader it exchanges their data with.
+    """
+
+    parent: int | None
+    nodes: range
+    children: list[range]
+
+
+class Table:
+    """The ranks' parts, node by node. If ranks fill the nodes in blocks, that is their order in the root's array."""
+
+    def __init__(self, layout: NodeLayout, part_bytes: int):
+        self.layout = layout
+        self.part_bytes = part_bytes
+        self._bounds = [0, *itertools.accumulate(len(ranks) * part_bytes for ranks in layout.nodes)]
+
+    def nbytes(self, nodes: range) -> int:
+        """Return the bytes of these nodes."""
+        return self._bounds[nodes.stop] - self._bounds[nodes.start]
+
+    def within(self, held: Span, first_node: int, nodes: range) -> Span:
+        """Return the bytes of these nodes in a span that begins with `first_node`."""
+        return held.at(self.nbytes(range(first_node, nodes.start)), self.nbytes(nodes))
+
+    def route(self, node: int, root: int) -> Route:
+        """Return the route of a node's leader."""
+        everything = range(len(self.layout.nodes))
+        root_node = self.layout.node_of(root)
+        groups = list(self._groups(everything, root_node))
+        if node == root_node:
+            return Route(None, everything, groups)
+        group = next(group for group in groups if node in group)
+        parent, children = tree.relatives(node - group.start, len(group))
+        subtrees = [group[child : 2 * child - (node - group.start)] for child in children]
+        stop = subtrees[-1].stop if subtrees else node + 1
+        return Route(root if parent is None else self.layout.nodes[group[parent]][0], range(node, stop), subtrees)
+
+    def _groups(self, nodes: range, root_node: int) -> Iterator[range]:
+        if root_node not in nodes and (len(nodes) == 1 or self.nbytes(nodes) <= GROUP_BYTES):
+            yield nodes
+        elif len(nodes) > 1:
+            yield from self._groups(nodes[: len(nodes) // 2], root_node)
+            yield from self._groups(nodes[len(nodes) // 2 :], root_node)
+
+    def of_root(self, builder: Builder, whole: Span) -> Span:
+        """Return where the root has the table: in its array `whole` if the order is the same, else in scratch memory."""
+        return whole if self.layout.is_in_blocks else builder.scratch("table", whole.nbytes)
+
+    def sort(self, builder: Builder, whole: Span, held: Span, root_node: int, unpacks: bool) -> None:
+        """Copy the other nodes' parts from the root's array to its table, or back, if those differ."""
+        if held == whole:
+            return
+        parts = ChunkPieces(whole, 1, self.layout.size, range(self.layout.size), 0, self.part_bytes)
+        for node, ranks in enumerate(self.layout.nodes):
+            if node != root_node:
+                slots = Slots(self.within(held, 0, range(node, node + 1)), 1, self.part_bytes, self.part_bytes)
+                builder.pack_ranks(ranks, parts, slots, unpacks)
+
+
+def gather(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, root: int) -> None:
+    """Copy every rank's part to the root's array, in the order of the ranks."""
+    place = Place(layout, rank)
+    table = Table(layout, part_bytes)
+    part = Span(SOURCE, 0, part_bytes)
+    with opening.compared(builder, place):
+        if rank == root:
+            _gather_on_root(builder, place, table)
+        elif place.node == layout.node_of(root):
+            place.fetch(builder, part, NO_PIECES, part_bytes)
+        else:
+            _gather_on_other_node(builder, place, table, root)
+
+
+def _gather_on_root(builder: Builder, place: Place, table: Table) -> None:
+    layout = place.layout
+    part = Span(SOURCE, 0, table.part_bytes)
+    whole = Span(ARRAY, 0, layout.size * part.nbytes)
+    starts = rank_lists.as_array(layout.nodes[place.node]).astype(np.int64) * part.nbytes
+    place.fetch(builder, part, piece_table(np.arange(place.local_size), 0, ARRAY, starts, part.nbytes), part.nbytes)
+    held = table.of_root(builder, whole)
+    _receive_from_children(builder, table, table.route(place.node, place.rank), held)
+    table.sort(builder, whole, held, place.node, unpacks=True)
+
+
+def _gather_on_other_node(builder: Builder, place: Place, table: Table, root: int) -> None:
+    part = Span(SOURCE, 0, table.part_bytes)
+    route = table.route(place.node, root)
+    assert route.parent is not None
+    if place.local_size == 1 and not route.children:
+        for window in _windows(part):
+            builder.send(route.parent, window)
+        return
+    is_leader = place.local_rank == 0
+    for window in _windows(Span(ARRAY, 0, table.nbytes(route.nodes))):  # with children there is only one
+        held = builder.scratch("held", window.nbytes if is_leader else 0)
+        overlaps = _overlaps(window, place.local_size, part.nbytes)
+        starts = held.start + overlaps.in_window
+        pieces = piece_table(np.arange(place.local_size), 0, held.buffer, starts, overlaps.nbytes)
+        offer = overlaps.of_part(part, place.local_rank)
+        place.fetch(builder, offer, pieces if is_leader else NO_PIECES, min(part.nbytes, window.nbytes))
+        if is_leader:
+            _receive_from_children(builder, table, route, held)
+            builder.send(route.parent, held)
+
+
+def _receive_from_children(builder: Builder, table: Table, route: Route, held: Span) -> None:
+    for nodes in route.children:
+        for window in _windows(table.within(held, route.nodes.start, nodes)):
+            builder.receive(table.layout.nodes[nodes.start][0], window)
+
+
+def scatter(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, root: int) -> None:
+    """Copy part r of the root's source to rank r."""
+    place = Place(layout, rank)
+    table = Table(layout, part_bytes)
+    root_node, local_root = layout.locate(root)
+    whole = Span(SOURCE, 0, layout.size * part_bytes)
+    with opening.compared(builder, place):
+        if place.node != root_node:
+            _scatter_on_other_node(builder, place, table, root)
+            return
+        if rank == root:
+            held = table.of_root(builder, whole)
+            table.sort(builder, whole, held, root_node, unpacks=False)
+            _send_to_children(builder, table, table.route(root_node, root), held)
+        ranks = layout.nodes[root_node]
+        offer = whole.elements(slice(ranks[0], ranks[-1] + 1), part_bytes)
+        own = piece_table(local_root, (rank - ranks[0]) * part_bytes, ARRAY, 0, part_bytes)
+        place.fetch(builder, offer if rank == root else offer.at(0, 0), own, offer.nbytes)
+
+
+def _scatter_on_other_node(builder: Builder, place: Place, table: Table, root: int) -> None:
+    part = Span(ARRAY, 0, table.part_bytes)
+    route = table.route(place.node, root)
+    assert route.parent is not None
+    if place.local_size == 1 and not route.children:
+        for window in _windows(part):
+            builder.receive(route.parent, window)
+        return
+    is_leader = place.local_rank == 0
+    for window in _windows(Span(ARRAY, 0, table.nbytes(route.nodes))):  # with children there is only one
+        held = builder.scratch("held", window.nbytes if is_leader else 0)
+        if is_leader:
+            builder.receive(route.parent, held)
+            _send_to_children(builder, table, route, held)
+        overlaps = _overlaps(window, place.local_size, part.nbytes)
+        target = overlaps.of_part(part, place.local_rank)
+        own = piece_table(0, overlaps.in_window[place.local_rank], ARRAY, target.start, target.nbytes)
+        offer_bytes = int(overlaps.nbytes.sum())
+        place.fetch(builder, held.at(0, offer_bytes if is_leader else 0), own, offer_bytes)
+
+
+def _send_to_children(builder: Builder, table: Table, route: Route, held: Span) -> None:
+    for nodes in reversed(route.children):
+        for window in _windows(table.within(held, route.nodes.start, nodes)):
+            builder.send(table.layout.nodes[nodes.start][0], window)
+
+
+class _Overlaps(NamedTuple):
+    """For each rank of a node, the bytes of its part that lie in a window: where they begin in both, and how many they are."""
+
+    in_part: np.ndarray
+    in_window: np.ndarray
+    nbytes: np.ndarray
+
+    def of_part(self, part: Span, local_rank: int) -> Span:
+        """Return these bytes of a rank's part."""
+        return part.at(int(self.in_part[local_rank]), int(self.nbytes[local_rank]))
+
+
+def _overlaps(window: Span, ranks: int, part_bytes: int) -> _Overlaps:
+    bounds = np.arange(ranks + 1) * part_bytes
+    clipped = bounds.clip(window.start, window.stop)
+    in_part = (clipped[:-1] - bounds[:-1]).clip(0, part_bytes)
+    return _Overlaps(in_part, clipped[:-1] - window.start, np.diff(clipped))
+
+
+def _windows(span: Span) -> list[Span]:
+    return span.cut(ceil_div(span.nbytes, WINDOW_BYTES), 1)
+
+
+def reduce(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
+    """Fold all ranks' sources into the root's array. On one node the order of the folds is that of an all-reduce."""
+    rails = layout.smallest
+    if len(layout.nodes) > 1:
+        rails = max(1, min(rails, call.array.nbytes // RAIL_BYTES))
+    place = Place(layout, rank, rails)
+    blocks = max(1, ceil_div(call.array.nbytes, BYTES_PER_PEER * rails))
+    with opening.compared(builder, place):
+        for number, block in enumerate(call.array.cut(blocks, call.itemsize)):
+            _reduce_block(builder, place, call, block, turn=number % 2)
+
+
+def _reduce_block(builder: Builder, place: Place, call: Call, block: Span, turn: int) -> None:
+    """Reduce a block of the array. turn: which of two scratch spans takes the sums, while the other is being sent."""
+    root_node, local_root = place.layout.locate(call.root)
+    rail = place.rail
+    part = block.at(0, 0) if rail is None else place.rail_part(block, call.itemsize)
+    is_root = place.rank == call.root
+    sums = part if is_root else builder.scratch(("sums", turn), part.nbytes)
+    source = block._replace(buffer=SOURCE)
+    if len(place.layout.nodes) == 1:
+        builder.on_node("reduce_scatter", source, call.itemsize, place.rails, 0, sums, call.divisor)
+    else:
+        of_node = _fold_on_node(builder, place, source, call.itemsize, part.nbytes)
+        if rail is not None:
+            _fold_up_tree(builder, rail.ranks, place.node, root_node, call, of_node, sums)
+    if place.node != root_node:
+        return
+    length = block.nbytes // call.itemsize
+    others = [owner for owner in range(place.rails) if is_root and owner != local_root]
+    parts = [block.elements(split(length, place.rails, owner), call.itemsize) for owner in others]
+    pieces = piece_table(others, 0, ARRAY, [span.start for span in parts], [span.nbytes for span in parts])
+    place.fetch(builder, sums.at(0, 0) if is_root else sums, pieces, ceil_div(length, place.rails) * call.itemsize)
+
+
+def _fold_on_node(builder: Builder, place: Place, source: Span, itemsize: int, part_bytes: int) -> Span:
+    """Fold the node's sources, and return where this rank's rail has its part."""
+    if place.local_size == 1:
+        return source
+    if place.local_size <= RANKS_PER_OWNER * place.rails:
+        of_node = builder.scratch("node", part_bytes)
+        builder.on_node("reduce_scatter", source, itemsize, place.rails, 0, of_node)
+        return of_node
+    copy = builder.scratch("node", source.nbytes)
+    builder.copy(copy, source)
+    place.on_node(builder, "allreduce", copy, itemsize)
+    return place.rail_part(copy, itemsize)
+
+
+def _fold_up_tree(builder: Builder, ranks: Sequence[int], node: int, root_node: int, call: Call, own: Span, sums: Span) -> None:
+    """Fold the children's values and this node's into `sums`, and send those to the parent."""
+    position = (node - root_node) % len(ranks)
+    children = [ranks[(root_node + child) % len(ranks)] for child in (2 * position + 1, 2 * position + 2) if child < len(ranks)]
+    parent = ranks[(root_node + (position - 1) // 2) % len(ranks)]
+    landings = [sums, builder.scratch("inbox", sums.nbytes)][: len(children)]
+    for child, landing in zip(children, landings, strict=True):
+        for segment in builder.segments(landing, call.itemsize):
+            builder.receive(child, segment)
+    for folded, *arrived in zip(*(builder.segments(span, call.itemsize) for span in (own, *landings)), strict=True):
+        for segment in arrived:
+            is_last = position == 0 and segment is arrived[-1]
+            builder.fold(arrived[0], folded, segment, call.divisor if is_last else 1)
+            folded = arrived[0]
+        if position:
+            builder.send(parent, folded)
