@@ -176,7 +176,7 @@ def measure(comm: Communicator, name: str, nbytes: int, rounds: int) -> tuple[fl
         sides.out[...] = 0
         call()
         results.append(sides.out.copy())
-    if not np.array_equal(*results):
+    if not np.array_equal(results[0], results[1]):
         raise SystemExit(f"{name} of {nbytes} bytes differs from MPI's")
     both = {"hpcai": sides.hpcai, "mpi": sides.mpi}
     once_s = statistics.median(interleaved(comm, both, 1, 2)["hpcai"])

@@ -71,7 +71,7 @@ _own_chunk = lru_cache(maxsize=256)(schedule.split)
 """As `schedule.split`, in a third of the time."""
 
 
-def _no_fast_path(kind: str, x: Array, op: str, root: int) -> int:
+def _no_fast_path(kind: str, x: Any, op: str, root: int) -> int:
     """Stand in for the fast path where the Python executor runs."""
     return node.NOT_HERE
 
@@ -967,7 +967,7 @@ class Communicator:
         """Run the collective on a number or on an array of any library, and return the result."""
         result: Any = x
         if type(x) is np.ndarray:
-            self._on_array(kind, x, op, root, algorithm)
+            self._on_array(kind, result, op, root, algorithm)
         elif kind in ("allreduce", "broadcast", "allgather") and scalars.is_number(x):
             result = self._on_number(kind, x, op, root, algorithm)
         elif foreign.is_jax(x):
@@ -980,7 +980,7 @@ class Communicator:
             with borrowed.using() as view:
                 self._collective(kind, view, op, root, algorithm)
         else:
-            self._on_array(kind, cast(Array, x), op, root, algorithm)
+            self._on_array(kind, result, op, root, algorithm)
         return cast(T, result)
 
     def _on_number(self, kind: str, x: Any, op: Any, root: int, algorithm: str = "auto") -> Any:

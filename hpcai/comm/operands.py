@@ -30,7 +30,7 @@ def readable(kind: str, x: Any) -> Array:
 
 def on_host(kind: str, x: Any) -> Array:
     """Return an input as an aligned numpy array in C order, which is a copy only if it must be. Raises: TypeError."""
-    return np.require(to_host(readable(kind, x)), requirements="CAE")
+    return np.require(np.asarray(to_host(readable(kind, x))), requirements=["C", "A"])
 
 
 def writable(kind: str, out: Any) -> Array:

@@ -7,18 +7,21 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import itertools
 import math
+from collections.abc import Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
 from hpcai.comm import checks, objects, operands, plans
 from hpcai.comm.algorithms import rooted, uneven
-from hpcai.comm.algorithms.hierarchical import Place
+from hpcai.comm.algorithms.hierarchical import Place, short_offer_bytes
 from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Call, Check, OnNode, Schedule, Span
 from hpcai.comm.plans import DATA, HEADER, Plan, PlanningComm, Signature
 from hpcai.comm.runner import NOTHING, Runner, call_of
 from hpcai.comm.transport.mpi import handles
+from hpcai.comm.transport.shared_memory.node import DONE
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.ops import foreign
@@ -145,11 +148,17 @@ def _plan_scatter(comm: PlanningComm, part: Part, root: int) -> Plan:
     return plans.make(comm, Signature("scatter", part.shape, part.dtype, root=root), DATA, build)
 
 
-class Received(NamedTuple):
-    """The shape of a result, and its rows from each rank."""
+class Lengths(NamedTuple):
+    """The parts that a rank gets: for each rank of its node the rows before the part, in it, and in that rank's whole source.
 
-    shape: tuple[int, ...]
+    They are views of the array in which the counts travel. short_bytes: see `hierarchical.short_offer_bytes`.
+    """
+
+    offsets: Array
     counts: Array
+    totals: Array
+    row_bytes: int
+    short_bytes: int
 
 
 def allgatherv(comm: PlanningComm, x: Any, out: Any, return_counts: bool) -> Any:
@@ -157,24 +166,34 @@ def allgatherv(comm: PlanningComm, x: Any, out: Any, return_counts: bool) -> Any
     source = _source(comm, "allgatherv", x)
     key = ("allgatherv", source.shape[1:], source.ndim, source.dtype, comm.guard.thread)
     opening = comm.plans.get(key) or comm.plans.keep(key, _plan_lengths(comm, source))
-    counts = opening.details
+    counts = opening.details.counts
     counts[comm.rank] = len(source)
     comm._calls += 1
     plans.run(comm, opening, counts, NOTHING, source)
-    with_counts = (key, counts.tobytes())
-    plan = comm.plans.get(with_counts) or comm.plans.keep(with_counts, _plan_allgatherv(comm, opening.signature, counts))
-    return _run_uneven(comm, plan, x, source, out, return_counts)
+    if comm._memory is not None:
+        result = _concatenate_on_node(comm, opening, opening.details, source, out)
+    else:
+        with_counts = (key, counts.tobytes())
+        plan = comm.plans.get(with_counts) or comm.plans.keep(with_counts, _plan_allgatherv(comm, opening))
+        result = _result(comm, "allgatherv", plan.details, source, out)
+        plans.run(comm, plan, result, source, source)
+    returned = _returned(result, x, out)
+    return (returned, counts.copy()) if return_counts else returned
 
 
 def _plan_lengths(comm: PlanningComm, source: Array) -> Plan:
-    """Its details are the array in which the counts travel."""
-    build = plans.in_place(Call("allgather", comm.size, COUNT_BYTES))
-    return plans.make(comm, _uneven_signature(comm, "allgatherv", source), HEADER, build, np.zeros(comm.size, np.int64))
+    """Its details are `Lengths`, whose counts are gathered."""
+    signature = _uneven_signature(comm, "allgatherv", source)
+    counts = np.zeros(comm.size, np.int64)
+    lengths = Lengths(np.zeros_like(counts), counts, counts, _row_bytes(source), short_offer_bytes(1))
+    return plans.make(comm, signature, HEADER, plans.in_place(Call("allgather", comm.size, COUNT_BYTES)), lengths)
 
 
-def _plan_allgatherv(comm: PlanningComm, signature: Signature, counts: Array) -> Plan:
-    build = plans.by(uneven.allgatherv, counts * _row_bytes(signature))
-    return plans.make(comm, signature, DATA, build, _received(signature, counts))
+def _plan_allgatherv(comm: PlanningComm, opening: Plan) -> Plan:
+    """Its details are the shape of the result."""
+    lengths = opening.details
+    build = plans.by(uneven.allgatherv, lengths.counts * lengths.row_bytes)
+    return plans.make(comm, opening.signature, DATA, build, _joined_shape(opening, lengths.counts))
 
 
 class CountsHeader:
@@ -182,16 +201,25 @@ class CountsHeader:
 
     A row has the offsets and the counts of the parts for the ranks which that rank serves (see algorithms/uneven.py), and the
     length of the whole source. On one node only the rows are exchanged.
+
+    received: the view with the rows that each rank has for this rank.
+    on_node: the views for a communicator on one node.
     """
 
-    def __init__(self, place: Place):
+    def __init__(self, place: Place, row_bytes: int):
+        size = place.layout.size
+        served = uneven.served_ranks(place.layout, place.local_size) % (size + 1)  # NOBODY gets an empty part after the last
         self._place = place
-        self._served = uneven.served_ranks(place.layout, place.local_size)
-        self._columns = self._served.shape[1]
-        self.array = np.zeros(place.layout.size + place.local_size * (2 * self._columns + 1), np.int64)
-        self._rows = self.array[place.layout.size :].reshape(place.local_size, -1)
-        self._counts: tuple[int, ...] | None = None
-        self._written = self.array.copy()
+        self._columns = served.shape[1]
+        total = np.full((place.local_size, 1), size)
+        rows = np.hstack([served, size + 1 + served, total])
+        self._order = np.concatenate([size + 1 + np.arange(size), rows.reshape(-1)])  # of the bounds, followed by the counts
+        self.array = np.zeros(len(self._order), np.int64)
+        self._rows = self.array[size:].reshape(rows.shape)
+        self._written = self.array
+        self._arguments: tuple[Any, ...] = ()
+        self.on_node = Lengths(self._rows[:, 0], self._rows[:, 1], self._rows[:, -1], row_bytes, short_offer_bytes(size))
+        self.received = self.on_node.counts if len(place.layout.nodes) == 1 else self.array[:size]
 
     def schedule(self, runner: Runner) -> Schedule:
         """Return the schedule that exchanges it."""
@@ -203,33 +231,39 @@ class CountsHeader:
         between = plans.in_place(Call("alltoall", layout.size, COUNT_BYTES))(runner)
         return between._replace(steps=[*between.steps, on_node]) if self._place.local_size > 1 else between
 
-    def write(self, counts: tuple[int, ...], rows: int) -> Exception | None:
-        """Write this rank's counts for a source of so many rows. Return their problem instead, if they have one."""
-        if counts == self._counts and rows == self._written[-1]:
-            self.array[...] = self._written
-            return None
-        if problem := _counts_problem(counts, rows, self._place.layout.size):
-            return problem
-        padded = np.array((*counts, 0), np.int64)  # NOBODY gets the last
-        self.array[: len(counts)] = padded[:-1]
-        self._rows[:, : self._columns] = (padded.cumsum() - padded)[self._served]
-        self._rows[:, self._columns : -1] = padded[self._served]
-        self._rows[:, -1] = rows
-        self._counts = counts
-        self._written[...] = self.array
-        return None
+    def write(self, counts: Any, rows: int) -> None:
+        """Write this rank's counts for a source of so many rows. Raises: TypeError, ValueError."""
+        listed = counts.tolist() if hasattr(counts, "tolist") else counts
+        if not isinstance(listed, (list, tuple, range)):
+            raise TypeError(f"alltoallv expected a sequence of integers as counts, got {type(counts).__name__}")
+        arguments = (rows, *listed)
+        if arguments != self._arguments:
+            checked = _checked_counts(listed, rows, self._place.layout.size)
+            self._written = np.array((0, *itertools.accumulate(checked), *checked, 0), np.int64)[self._order]
+            self._arguments = arguments
+        self.array[...] = self._written
 
-    def received(self) -> Array:
-        """Return the rows that each rank has for this rank."""
-        layout = self._place.layout
-        return self._rows[:, self._columns] if len(layout.nodes) == 1 else self.array[: layout.size]
-
-    def read(self, row_bytes: int) -> uneven.Counts:
+    def read(self) -> uneven.Counts:
         """Return what has arrived."""
+        row_bytes = self.on_node.row_bytes
         in_bytes = self._rows * row_bytes
         offsets = in_bytes[:, : self._columns]
         lengths = in_bytes[:, self._columns : -1]
-        return uneven.Counts(self.received() * row_bytes, offsets, lengths, int(in_bytes[:, -1].max()))
+        return uneven.Counts(self.received * row_bytes, offsets, lengths, max(in_bytes[:, -1].tolist()))
+
+
+def _checked_counts(counts: Sequence[Any], rows: int, size: int) -> Sequence[int]:
+    """Return the counts as Python's integers. Raises: ValueError."""
+    if len(counts) != size:
+        raise ValueError(f"alltoallv expected a count for each of {counted(size, 'rank')}, got {len(counts)}")
+    if set(map(type, counts)) != {int} or min(counts) < 0:
+        for count in counts:
+            if not checks.is_integer(count) or count < 0:
+                raise ValueError(f"alltoallv expected counts that are integers from 0, got {count!r}")
+        counts = list(map(int, counts))
+    if sum(counts) != rows:
+        raise ValueError(f"alltoallv expected counts that sum to len(x) = {rows}, got {sum(counts)}; they count rows")
+    return counts
 
 
 def alltoallv(comm: PlanningComm, x: Any, counts: Any, out: Any, return_counts: bool) -> Any:
@@ -239,42 +273,45 @@ def alltoallv(comm: PlanningComm, x: Any, counts: Any, out: Any, return_counts: 
     opening = comm.plans.get(key) or comm.plans.keep(key, _plan_counts(comm, source))
     header = opening.details
     try:
-        sent = tuple(counts if type(counts) is list or not hasattr(counts, "tolist") else counts.tolist())
-        problem = header.write(sent, len(source))
-    except (TypeError, ValueError):
-        problem = TypeError(f"alltoallv expected a sequence of integers as counts, got {type(counts).__name__}")
-    if problem:
+        header.write(counts, len(source))
+    except (TypeError, ValueError) as problem:
         _refuse(comm, "alltoallv", problem)
     comm._calls += 1
     plans.run(comm, opening, header.array, NOTHING, source)
-    with_counts = (key, header.array.tobytes())
-    plan = comm.plans.get(with_counts) or comm.plans.keep(with_counts, _plan_alltoallv(comm, opening, source))
-    return _run_uneven(comm, plan, x, source, out, return_counts)
-
-
-def _counts_problem(counts: tuple[int, ...], rows: int, size: int) -> Exception | None:
-    if len(counts) != size:
-        return ValueError(f"alltoallv expected a count for each of {counted(size, 'rank')}, got {len(counts)}")
-    for count in counts:
-        if not checks.is_integer(count) or count < 0:
-            return ValueError(f"alltoallv expected counts that are integers from 0, got {count!r}")
-    if (total := sum(map(int, counts))) != rows:
-        return ValueError(f"alltoallv expected counts that sum to len(x) = {rows}, got {total}; they count rows, not elements")
-    return None
+    if comm._memory is not None:
+        result = _concatenate_on_node(comm, opening, header.on_node, source, out)
+    else:
+        with_counts = (key, header.array.tobytes())
+        plan = comm.plans.get(with_counts) or comm.plans.keep(with_counts, _plan_alltoallv(comm, opening, source))
+        result = _result(comm, "alltoallv", plan.details, source, out)
+        plans.run(comm, plan, result, source, source)
+    returned = _returned(result, x, out)
+    return (returned, header.received.copy()) if return_counts else returned
 
 
 def _plan_counts(comm: PlanningComm, source: Array) -> Plan:
     """Its details are the `CountsHeader`."""
     signature = _uneven_signature(comm, "alltoallv", source)
-    header = CountsHeader(Place(comm.layout if comm.size == 1 else comm.runner.layout, comm.rank))
+    header = CountsHeader(Place(comm.layout if comm.size == 1 else comm.runner.layout, comm.rank), _row_bytes(source))
     return plans.make(comm, signature, HEADER, header.schedule, header)
 
 
 def _plan_alltoallv(comm: PlanningComm, opening: Plan, source: Array) -> Plan:
-    signature = opening.signature
+    """Its details are the shape of the result."""
     header = opening.details
-    build = plans.by(uneven.alltoallv, source.nbytes, header.read(_row_bytes(signature)))
-    return plans.make(comm, signature, DATA, build, _received(signature, header.received()))
+    build = plans.by(uneven.alltoallv, source.nbytes, header.read())
+    return plans.make(comm, opening.signature, DATA, build, _joined_shape(opening, header.received))
+
+
+def _concatenate_on_node(comm: PlanningComm, opening: Plan, lengths: Lengths, source: Array, out: Any) -> Array:
+    """Move the data among ranks that share memory. The kernels read the counts, so new counts need no new plan."""
+    assert comm._memory is not None
+    kind = opening.signature.kind
+    result = _result(comm, kind, _joined_shape(opening, lengths.counts), source, out)
+    status = comm._memory.native.concatenate(result, source, *lengths, opening.digest ^ DATA)
+    if status != DONE:
+        comm._handle_failure(status, kind, source, "", 0, "auto", None)
+    return result
 
 
 def _uneven_signature(comm: PlanningComm, kind: str, source: Array) -> Signature:
@@ -284,20 +321,12 @@ def _uneven_signature(comm: PlanningComm, kind: str, source: Array) -> Signature
     return Signature(kind, source.shape[1:], source.dtype)
 
 
-def _row_bytes(signature: Signature) -> int:
-    return math.prod(signature.shape or ()) * signature.dtype.itemsize
+def _row_bytes(source: Array) -> int:
+    return math.prod(source.shape[1:]) * source.itemsize
 
 
-def _received(signature: Signature, counts: Array) -> Received:
-    return Received((int(counts.sum()), *(signature.shape or ())), counts.copy())
-
-
-def _run_uneven(comm: PlanningComm, plan: Plan, x: Any, source: Array, out: Any, return_counts: bool) -> Any:
-    shape, counts = plan.details
-    result = _result(comm, plan.signature.kind, shape, source, out)
-    plans.run(comm, plan, result, source, source)
-    returned = _returned(result, x, out)
-    return (returned, counts.copy()) if return_counts else returned
+def _joined_shape(opening: Plan, counts: Array) -> tuple[int, ...]:
+    return (sum(counts.tolist()), *(opening.signature.shape or ()))
 
 
 def _source(comm: PlanningComm, kind: str, x: Any) -> Array:

@@ -19,7 +19,7 @@ from hpcai.comm.guard import CallGuard
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Transport
 from hpcai.comm.runner import NOTHING, Runner
-from hpcai.comm.transport.shared_memory.node import DONE
+from hpcai.comm.transport.shared_memory.node import DONE, Node
 from hpcai.core.xp import Array
 
 MAX_PLANS = 256
@@ -60,6 +60,7 @@ class PlanningComm(Protocol):
     guard: CallGuard
     plans: Plans
     _calls: int
+    _memory: Node | None
 
     @property
     def runner(self) -> Runner:

@@ -223,6 +223,7 @@ def test_any_strides_and_dtypes_and_an_out_that_overlaps():
 
 
 def test_plans_and_descriptions_are_bounded(monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     monkeypatch.setattr(plans, "MAX_PLANS", 4)
     monkeypatch.setattr("hpcai.comm.out_of_place.MAX_DESCRIPTIONS", 3)
 

@@ -50,6 +50,11 @@ class RailAlgorithm(Protocol):
         """Copy the span from position `root` to all."""
 
 
+def short_offer_bytes(parts: int) -> int:
+    """Return up to how many bytes an offer passes through shared segments, if it is cut into so many pieces."""
+    return min(SHORT_PIECE_BYTES * parts, SHORT_OFFER_BYTES)
+
+
 class Place:
     """A rank in a layout, and the number of rails that a call uses."""
 
@@ -73,7 +78,7 @@ class Place:
     def fetch(self, builder: Builder, offer: Span, pieces: Array, longest: int, parts: int = 1) -> None:
         """Add a `Fetch`, or its copies if the rank is alone on its node. parts: into how many pieces an offer is cut."""
         if self.local_size > 1:
-            builder.fetch(Fetch(offer, pieces, longest, longest <= min(SHORT_PIECE_BYTES * parts, SHORT_OFFER_BYTES)))
+            builder.fetch(Fetch(offer, pieces, longest, longest <= short_offer_bytes(parts)))
             return
         for _, offset, buffer, start, nbytes in pieces.tolist():
             builder.copy(Span(buffer, start, start + nbytes), offer.at(offset, nbytes))

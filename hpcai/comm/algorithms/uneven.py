@@ -2,7 +2,7 @@
 
 In an all-gather the nodes' first ranks collect their nodes' parts, exchange them, and broadcast the whole. In an all-to-all a
 rank *serves* the ranks with its local rank on every node, as in pairwise.py: it collects what its node sends to each of them. So
-a rank gets at most one message from each node. Empty parts are never sent.
+a rank gets at most one message from each node. Empty parts are never sent. Ranks on one node need none of this.
 """
 
 from __future__ import annotations
@@ -44,10 +44,7 @@ def allgatherv(builder: Builder, layout: NodeLayout, rank: int, lengths: Array) 
     whole = Span(ARRAY, 0, bounds[-1])
     own = Span(SOURCE, 0, int(lengths[rank]))
     with opening.compared(builder, place):
-        if len(layout.nodes) == 1:
-            pieces = piece_table(np.arange(layout.size), 0, ARRAY, bounds[:-1], lengths)
-            place.fetch(builder, own, _from_own_on(pieces, rank), int(lengths.max()))
-        elif layout.size == 2:  # a source is sent faster than a copy that was just written
+        if layout.size == 2:  # a source is sent faster than a copy that was just written
             other = 1 - rank
             _exchange(builder, {other: Span(ARRAY, bounds[other], bounds[other + 1])}, {other: own})
             builder.copy(whole.at(bounds[rank], own.nbytes), own)
@@ -114,8 +111,7 @@ def alltoallv(builder: Builder, layout: NodeLayout, rank: int, source_bytes: int
             messages = list(map(source.at, counts.offsets[0].tolist(), counts.lengths[0].tolist()))
         else:
             messages = _collect(builder, place, source, counts, own_column, bounds)
-        if len(layout.nodes) > 1:
-            _exchange_with_nodes(builder, place, dict(zip(served, messages, strict=True)), counts.received, bounds)
+        _exchange_with_nodes(builder, place, dict(zip(served, messages, strict=True)), counts.received, bounds)
         if place.local_size == 1:
             builder.copy(Span(ARRAY, bounds[rank], bounds[rank + 1]), messages[own_column])
 

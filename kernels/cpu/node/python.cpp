@@ -22,6 +22,7 @@ struct PythonNode : Node {
     using Node::Node;
     unsigned long caller = 0;      // the thread that may take the fast path, as Python numbers it; 0: none
     std::uint64_t fast_calls = 0;  // calls that took it
+    std::vector<Piece> pieces;     // of the running concatenation
 };
 
 bool fast_path_open = true;  // closed while a background thread makes calls (see hpcai/comm/guard.py)
@@ -113,6 +114,15 @@ int collective(PythonNode& node, int kind, int type, int op, long divisor, int r
     return run(node, work, key.data(), array.ptr());
 }
 
+// Run the fetch without the GIL.
+Status run(PythonNode& node, const Fetch& fetch, const std::int64_t* key) {
+    PyThreadState* state = PyEval_SaveThread();
+    const Status status = node.fetch(fetch, key);
+    PyEval_RestoreThread(state);
+    if (status == INTERRUPTED) throw nb::python_error();
+    return status;
+}
+
 // pieces: the address of `count` of them. The caller keeps all memory alive.
 int fetch(PythonNode& node, Address offer, std::size_t offer_bytes, std::size_t longest, bool is_short, Address pieces, std::size_t count,
           const std::array<Address, kBuffers>& addresses, std::vector<std::int64_t> key) {
@@ -120,11 +130,34 @@ int fetch(PythonNode& node, Address offer, std::size_t offer_bytes, std::size_t 
     for (int i = 0; i < kBuffers; ++i) buffers[i] = reinterpret_cast<unsigned char*>(addresses[i]);
     const Fetch work{reinterpret_cast<unsigned char*>(offer), offer_bytes, longest, is_short, reinterpret_cast<Piece*>(pieces), count, buffers};
     key.resize(kKey);
-    PyThreadState* state = PyEval_SaveThread();
-    const Status status = node.fetch(work, key.data());
-    PyEval_RestoreThread(state);
-    if (status == INTERRUPTED) throw nb::python_error();
-    return status;
+    return run(node, work, key.data());
+}
+
+PyArrayObject* array_of(nb::handle array) {
+    if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
+    return reinterpret_cast<PyArrayObject*>(array.ptr());
+}
+
+// Concatenate a part of each rank's source. offsets, counts, totals: arrays with an int64 for each rank, which give the rows before
+// its part, in its part, and in its source. Sources of up to `short_bytes` pass through the rings.
+int concatenate(PythonNode& node, nb::handle result, nb::handle source, nb::handle offsets, nb::handle counts, nb::handle totals,
+                std::int64_t row_bytes, std::size_t short_bytes, std::uint64_t digest) {
+    if (node.in_call()) return NESTED;
+    const auto bytes = [&](nb::handle rows, int r) { return *static_cast<std::int64_t*>(PyArray_GETPTR1(array_of(rows), r)) * row_bytes; };
+    node.pieces.resize(std::size_t(node.size));
+    std::int64_t start = 0;
+    std::size_t longest = 0;
+    for (int r = 0; r < node.size; ++r) {
+        const int turn = (r + node.size - node.rank) % node.size;  // each rank begins with a different peer
+        node.pieces[std::size_t(turn)] = {r, bytes(offsets, r), 0, start, bytes(counts, r)};
+        start += bytes(counts, r);
+        longest = std::max(longest, std::size_t(bytes(totals, r)));
+    }
+    auto* const written = static_cast<unsigned char*>(PyArray_DATA(array_of(result)));
+    const Fetch work{static_cast<unsigned char*>(PyArray_DATA(array_of(source))), std::size_t(bytes(totals, node.rank)), longest,
+                     longest <= short_bytes, node.pieces.data(), node.pieces.size(), &written};
+    const std::int64_t key[kKey] = {std::int64_t(digest)};
+    return run(node, work, key);
 }
 
 int agree(PythonNode& node, std::vector<std::int64_t> key) {
@@ -202,6 +235,7 @@ void add_node(nb::module_& module) {
              nb::arg("out") = 0)
         .def("agree", &agree)
         .def("fetch", &fetch)
+        .def("concatenate", &concatenate)
         .def("serve_python", &serve_python, nb::arg(), nb::arg().none(), nb::arg(), nb::arg())
         .def_rw("caller", &N::caller)
         .def_ro("fast_calls", &N::fast_calls)
