@@ -8,7 +8,7 @@ from typing import NamedTuple, TypeVar
 
 from hpcai.comm import deadlines, job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import Membership, run_and_agree
+from hpcai.comm.rank_failure import Membership, all_or_none, run_and_agree
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RankFailed, RanksLost, StallError
 from hpcai.run.exchange import StepOutcome
@@ -64,6 +64,15 @@ class StepRecovery:
         self._state = state
         self._remembered = -1
         self._stalled_after = -1
+
+    def survive(self, work: Callable[[], None], recover: Callable[[], None]) -> None:
+        """As the function `survive`. The work counts as done only if it is done on all ranks."""
+
+        def work_on_all() -> None:
+            with all_or_none(self.membership.world):
+                work()
+
+        survive(self.membership, work_on_all, recover)
 
     def before_step(self, step: int) -> None:
         """Keep a copy of the state after `step` steps, unless there is one."""

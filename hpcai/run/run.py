@@ -17,7 +17,6 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import job, votes
 from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.rank_failure import all_or_none
 from hpcai.comm.tuning_cache import machine
 from hpcai.core.arguments import require, whole
 from hpcai.core.output import unfailing
@@ -127,6 +126,7 @@ class Run:
         self._exchange = StepExchange(self.votes)
         self._outcome: StepOutcome | None = None
         self._summed_votes: Sequence[float] | Array = no_votes()
+        self._recovery: StepRecovery | None = None
         self._log: StepLog | None = None
         self._loop: Generator[int, None, None] | None = None
         self._stack: contextlib.ExitStack | None = None
@@ -166,7 +166,9 @@ class Run:
             stack.__exit__(kind, error, trace)
             return
         with stack, self._errors_of_all_ranks():
-            if self._log is not None or self.state is self._tracked:
+            if self._recovery is not None and self._is_concluded:
+                self._end_surviving(self._recovery)
+            elif self._log is not None or self.state is self._tracked:
                 self._end()
 
     def track(self, **state: Any) -> Any:
@@ -275,12 +277,16 @@ class Run:
         self.step = self.saved_step = self._reported_step = found[0]
         return found[1]
 
-    def open_events(self, remark: str = "", must_write: bool = True) -> None:
+    def open_events(self, remark: str = "") -> None:
         """Open metrics, progress line and sinks. Call it on rank 0. remark: ends the line that tells of a resume."""
+        self._open_events(must_write=True)
+        if self.events.line is not None and self.step:
+            total = self.events.line.steps
+            of_total = "" if total is None else f" of {total:,}"
+            self.events.say(f"continuing after step {self.step:,}{of_total}{remark}")
+
+    def _open_events(self, must_write: bool) -> None:
         line = None if self.settings.monitoring.quiet else self.new_line(self.step)
-        if line is not None and self.step:
-            of_total = "" if line.steps is None else f" of {line.steps:,}"
-            line.print(f"continuing after step {self.step:,}{of_total}{remark}")
         about = {"step": self.step, "ranks": self.comm.size, "machine": machine(), "mpi": self.comm.transport.describe()}
         if self.settings.monitoring.metrics_file is not None and "metrics_file" not in self.options:
             about["metrics_file"] = os.path.abspath(self.settings.monitoring.metrics_file)
@@ -376,7 +382,7 @@ class Run:
             self.saver = self.saver.for_new_group(comm)
         if comm.rank == 0 and not self.events.is_open:
             self.locks.take_over()
-            self.open_events(must_write=False)
+            self._open_events(must_write=False)
         self.events.flush()
 
     def note_recovery(self, lost: list[int], before: int, seconds: float) -> None:
@@ -435,6 +441,7 @@ class Run:
         self.new_line = partial(ProgressLine, total, 0, unit="steps")
         self._is_concluded = False
         self._outcome = None
+        self._recovery = None
         if self._log is None and self.state is self._tracked:
             self._tracked.seal()
         makes_first_step = not self._has_made_steps and (total is None or self.step < total)
@@ -455,8 +462,7 @@ class Run:
             self.folder.require_free()
             if self.folder.set_aside() and not self.settings.monitoring.quiet:
                 self.folder.announce_aside("--resume auto" if self._as_command else "resume='auto'")
-        with unfailing("stderr"):
-            self.open_events()
+        self.open_events()
 
     def _steps_with_signals(self, total: int | None) -> Generator[int, None, None]:
         with self.voting():
@@ -511,28 +517,35 @@ class Run:
 
     def _repeat_surviving(self, step: StepFunction, total: int | None) -> None:
         assert isinstance(self.state, RecoverableState)
-        step_recovery = StepRecovery(self.comm, self.state)
-        membership = step_recovery.membership
+        step_recovery = self._recovery = StepRecovery(self.comm, self.state)
 
         def make_steps() -> None:
-            with all_or_none(membership.world):
-                for number in self._own_steps(total):
-                    step_recovery.before_step(number)
-                    step(number, self.comm)
-                    membership.given_up.clear()
+            for number in self._own_steps(total):
+                step_recovery.before_step(number)
+                step(number, self.comm)
+                step_recovery.membership.given_up.clear()
+
+        step_recovery.survive(make_steps, partial(self._recover, step_recovery))
+
+    def _recover(self, step_recovery: StepRecovery) -> None:
+        began = perf_counter()
+        before = self.comm.size
+        with self._errors_of_all_ranks():
+            regrouped = step_recovery.regroup(self.comm, self.step, self._outcome)
+        self.switch_to(regrouped.comm, self.step)
+        if regrouped.outcome is not None and regrouped.step > self.step:
+            self._complete_step(regrouped.outcome)
+        self.note_recovery(regrouped.lost, before, perf_counter() - began)
+        self.announce_recovery()
+
+    def _end_surviving(self, step_recovery: StepRecovery) -> None:
+        """End a run whose steps and last checkpoint are complete, also if a rank fails now."""
 
         def recover() -> None:
-            began = perf_counter()
-            before = self.comm.size
-            with self._errors_of_all_ranks():
-                regrouped = step_recovery.regroup(self.comm, self.step, self._outcome)
-            self.switch_to(regrouped.comm, self.step)
-            if regrouped.outcome is not None and regrouped.step > self.step:
-                self._complete_step(regrouped.outcome)
-            self.note_recovery(regrouped.lost, before, perf_counter() - began)
-            self.announce_recovery()
+            self._recover(step_recovery)
+            self._is_concluded = True
 
-        recovery.survive(membership, make_steps, recover)
+        step_recovery.survive(self._end, recover)
 
     def _end(self) -> None:
         """Complete the last checkpoint, and write the summary. Collective."""

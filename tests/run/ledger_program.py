@@ -1,7 +1,7 @@
 """A loop whose state shows every lost or repeated step, for histories of pre-emptions, kills and failures.
 
 As a program: FOLDER TOTAL [RANK:WHERE:STEP ...]. That rank kills itself in the step, before or after its collective, while the
-step's checkpoint is written or committed, or in the recovery after it.
+step's checkpoint is written or committed, in a recovery, or after the steps.
 """
 
 import os
@@ -74,6 +74,7 @@ def main(folder, total, *strikes):
             run.log(ranks=comm.size, chain=state["chain"])
 
         run.repeat(step_function, int(total))
+        strike("end", 0)
     assert outcome(state) == undisturbed(int(total))
     if run.comm.rank == 0:
         print(f"right on {run.comm.size}")

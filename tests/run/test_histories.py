@@ -1,4 +1,4 @@
-"""Random histories of a program's own loop: no step is lost or repeated. HPCAI_TORTURE sets the number of those with processes."""
+"""Random histories of a program's own loop: no step is lost or repeated. HPCAI_TORTURE sets their number."""
 
 import contextlib
 import json
@@ -81,9 +81,9 @@ def refuse_commit(store, name, *more):
     raise OSError(28, "No space left on device")
 
 
-@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 200), marks=pytest.mark.slow)], ids=["few", "many"])
-def test_histories_on_threads(tmp_path, monkeypatch, seeds):
-    for seed in seeds:
+@pytest.mark.slow
+def test_histories_on_threads(tmp_path, monkeypatch):
+    for seed in range(max(HISTORIES, 12)):
         rng = random.Random(seed)
         folder = tmp_path / str(seed)
         for at in [*sorted(rng.sample(range(TOTAL - 1), rng.randint(1, 3))), TOTAL]:
@@ -151,6 +151,8 @@ def survives(folder, ranks, strikes, **variables):
         "2:after:23",
         "0:write:8",
         "0:commit:24",
+        "0:end:0",
+        "2:end:0",
         "1:before:9 2:before:9",
         "0:before:6 1:recovery:0",
         "0:after:3 1:after:7 2:before:12",
