@@ -56,7 +56,7 @@ def _collective(method: Callable[P, T]) -> Callable[P, T]:
         try:
             return method(*args, **keywords)
         except (UsageError, CheckpointError, NonFiniteError) as error:
-            error.everywhere = job.has_all(getattr(args[0], "_given_comm", None))
+            error.everywhere = job.has_all(getattr(args[0], "comm", None))
             raise
 
     return marking
@@ -75,6 +75,7 @@ class Embeddings:
             comm: the ranks, as an hpcai or mpi4py communicator; default: all.
     Attributes:
         steps: the number of updates so far.
+        comm: the ranks.
     Raises: UsageError, also if the ranks' arguments differ, or if the tables do not fit into memory.
 
     >>> from hpcai.comm import threads
@@ -85,6 +86,8 @@ class Embeddings:
     >>> threads.run(2, program)[0]
     [[-1.0, 2.0], [0.0, 0.0]]
     """
+
+    sharded_axis = 0  # tells Run.track that `state_dict` has this rank's rows
 
     @_collective
     def __init__(
@@ -98,8 +101,8 @@ class Embeddings:
         reproducible: bool = False,
         comm: Any = None,
     ):
-        self._given_comm = job.default(comm)
-        own_comm = self._given_comm.split(0)  # so that rows never meet the program's messages
+        self.comm = job.default(comm)
+        own_comm = self.comm.split(0)  # so that rows never meet the program's messages
         assert own_comm is not None
         self._comm, self._optimizer, self._reproducible = own_comm, sgd() if optimizer is None else optimizer, bool(reproducible)
         self.steps = 0
@@ -206,6 +209,30 @@ class Embeddings:
             return None
         self.steps, info = restored
         return info
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return `steps`, and views of this rank's rows and their optimizer state. Not collective.
+
+        `Run.track` uses it, and saves the rows of all ranks for any number of ranks.
+        """
+        tables = {name: {"rows": shard.values, **shard.state} for name, shard in self._shards.items()}
+        return {"steps": self.steps, "optimizer": self._optimizer.name, "tables": tables}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from this rank's `state_dict`. Not collective. Raises: CheckpointError for other tables or settings."""
+        own = self.state_dict()
+        expected = _described(own)
+        got = _described(state)
+        for name in expected | got:
+            if expected.get(name) != got.get(name):
+                raise CheckpointError(
+                    f"{name}: expected {expected.get(name, 'nothing')} in the tables' state, got {got.get(name, 'nothing')}; "
+                    "give the settings of their run"
+                )
+        for name, arrays in own["tables"].items():
+            for key, array in arrays.items():
+                array[...] = state["tables"][name][key]
+        self.steps = int(state["steps"])
 
     def _require_memory(self) -> None:
         copies = 1 + len(self._optimizer.init(np.zeros(1, self._dtype)))
@@ -344,6 +371,14 @@ def _checked(
         raise UsageError(f"dtype: expected numpy's float32 or float64, got {short_repr(dtype)}")
     sizes = {name: (int(shapes[name][0]), int(shapes[name][1])) for name in sorted(shapes)}
     return sizes, {name: float(stds[name]) for name in sizes}, np.dtype(dtype)
+
+
+def _described(state: Mapping[str, Any]) -> dict[str, str]:
+    """Return the optimizer of a `state_dict`, and the dtype and shape of each array."""
+    described = {"optimizer": state["optimizer"]}
+    for name, arrays in state["tables"].items():
+        described |= {f"{key} of {name}": f"{array.dtype} {array.shape}" for key, array in arrays.items()}
+    return described
 
 
 def _is_dtype(given: Any, kind: type) -> bool:

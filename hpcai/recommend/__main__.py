@@ -13,7 +13,6 @@ import numpy as np
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import Parser, argument, local_path, number, whole_number
-from hpcai.core.output import unfailing
 from hpcai.core.text import counted, duration
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.embeddings.tables import Embeddings, TablesState
@@ -106,13 +105,13 @@ def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
         with _new_run(comm, options) as run:
             shapes = {table: (rows, options.factors + 1) for table, rows in source.rows.items()}
             tables = Embeddings(shapes, adam(eps=1e-12), seed=options.seed, std=0.1, reproducible=True, comm=comm)
-            _print(run, f"{source.description}; {options.factors} factors on {counted(comm.size, 'rank')}")
+            run.print(f"{source.description}; {options.factors} factors on {counted(comm.size, 'rank')}")
             _resume(run, tables, source, options)
             _train(run, tables, source, options)
     for name, user in zip(options.user, users, strict=True):
         best = model.best_items(tables, user, source.known(user), options.top, comm)
         listed = (f"{item if source.names is None else source.names['item'][item]} ({chance:.0%})" for item, chance in best)
-        _print(run, f"best items of user {name}: {', '.join(listed) or 'none that the user has not rated'}")
+        run.print(f"best items of user {name}: {', '.join(listed) or 'none that the user has not rated'}")
 
 
 def _new_run(comm: Communicator, options: argparse.Namespace) -> Run:
@@ -169,10 +168,10 @@ def _train(run: Run, tables: Embeddings, source: ClickSource, options: argparse.
     began = monotonic()
 
     def test() -> None:
-        _print(run, f"step {tables.steps:,}, {duration(monotonic() - began)}: {_test(run, tables, source)}")
+        run.print(f"step {tables.steps:,}, {duration(monotonic() - began)}: {_test(run, tables, source)}")
 
     if run.step >= options.steps:
-        _print(run, f"step {run.step:,}: {_test(run, tables, source)}")
+        run.print(f"step {run.step:,}: {_test(run, tables, source)}")
     try:
         for step in run.steps(options.steps):
             samples = source.train(step * options.batch + np.arange(own.start, own.stop))
@@ -192,14 +191,6 @@ def _test(run: Run, tables: Embeddings, source: ClickSource) -> str:
     run.log(test_loss=scores["test_loss"], test_auc=scores["test_auc"])
     best = f" (best possible: {scores['best_loss']:.4f}, {scores['best_auc']:.4f})" if "best_auc" in scores else ""
     return f"test loss {scores['test_loss']:.4f}, AUC {scores['test_auc']:.4f}{best}"
-
-
-def _print(run: Run, line: str) -> None:
-    if run.events.line is not None:
-        run.events.line.close()
-    if run.comm.rank == 0:
-        with unfailing("stdout"):
-            print(line, flush=True)
 
 
 if __name__ == "__main__":

@@ -69,6 +69,43 @@ def test_tables_on_any_ranks_equal_whole_tables(ranks):
         assert distance(tables, expected) < 1e-10
 
 
+def train_in_run(comm, folder, steps, **options):
+    with hpcai.Run(folder, comm, quiet=True) as run:
+        tables = run.track(tables=new_tables(comm, reproducible=True, **options))
+        assert tables.steps == run.step
+        for step in run.steps(steps):
+            train(comm, tables, step + 1)
+    return whole(tables)
+
+
+def test_tracked_tables_resume_on_other_ranks_with_the_same_bits(tmp_path):
+    for ranks, steps in ((2, 4), (3, 8), (1, 12), (4, 16)):
+        tables = threads.run(ranks, train_in_run, tmp_path / "many", steps)[0]
+    assert distance(tables, plain_adam(16)) < 1e-10
+    assert distance(tables, train_in_run(threads.alone(), tmp_path / "one", 16)) == 0
+
+
+def test_tracked_tables_refuse_other_settings_and_other_ranks(tmp_path):
+    threads.run(2, train_in_run, tmp_path, 2)
+    for options, text in (({"optimizer": optim.adamw()}, "optimizer: expected adamw"), ({"dtype": np.float32}, "float32")):
+        with pytest.raises(CheckpointError, match=text):
+            threads.run(2, lambda comm, options=options: train_in_run(comm, tmp_path, 4, **options))
+
+    def program(comm):
+        with hpcai.Run(None, comm) as run, pytest.raises(UsageError, match="tables: expected state of the run's ranks"):
+            run.track(tables=new_tables(comm.split(comm.rank)))
+
+    threads.run(2, program)
+
+
+def test_a_state_dict_of_other_rows_changes_nothing():
+    tables = new_tables(threads.alone())
+    of_half = threads.run(2, lambda comm: new_tables(comm, seed=1).state_dict())[0]
+    with pytest.raises(CheckpointError, match=r"rows of item: expected float64 \(37, 5\) .* got float64 \(1., 5\)"):
+        tables.load_state_dict(of_half)
+    assert distance(whole(tables), plain_adam(0)) == 0
+
+
 @pytest.mark.mpi
 def test_mpi_ranks_train_save_and_restore(comm, tmp_path):
     folder, tables = comm.on_root(lambda: tmp_path), new_tables(comm)

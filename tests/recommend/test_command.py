@@ -193,7 +193,7 @@ def test_only_the_last_checkpoint_must_be_written(recommend, monkeypatch, capsys
     assert re.findall(r"step-0*(\d) could not be written", capsys.readouterr().err) == ["1", "2", "3"]
 
 
-def test_a_resumed_run_has_the_metrics_of_each_step_and_a_report(recommend, tmp_path, monkeypatch):
+def test_a_resumed_run_has_the_metrics_of_each_step(recommend, tmp_path, monkeypatch):
     monkeypatch.setattr(clicks, "TEST_SAMPLES", 1000)
     losses = []
     train_step = model.train_step

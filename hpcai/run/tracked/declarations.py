@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
+from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import one_of, require, whole
 
 MergeRule = Literal["sum", "mean", "max", "min", "first", "reset"]
@@ -35,6 +36,14 @@ class Declared:
 
     def __repr__(self) -> str:
         return f"<{type(self.value).__name__}, {self.declaration.spread}, for Run.track>"
+
+
+@runtime_checkable
+class ShardedObject(Protocol):
+    """An object that is sharded without a declaration: its `state_dict` has this rank's parts among the ranks of `comm`."""
+
+    comm: Communicator
+    sharded_axis: int
 
 
 def sharded(value: Any, axis: int = 0) -> Declared:

@@ -14,7 +14,7 @@ from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.state import Capture
 from hpcai.run.tracked import arrays, kinds, reducers, structure
-from hpcai.run.tracked.declarations import Declaration, Declared
+from hpcai.run.tracked.declarations import Declaration, Declared, ShardedObject, sharded
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
 from hpcai.run.tracked.recovering import StateCopy
@@ -146,6 +146,8 @@ class TrackedState:
                     "the same comm"
                 )
             return reducers.describe(value, name)
+        if isinstance(value, ShardedObject) and (value.comm.rank, value.comm.size) != (self._ranks.rank, self._ranks.size):
+            raise UsageError(f"{name}: expected state of the run's ranks, got state of other ranks; give both the same comm")
         tree = kinds.describe(value, name)
         if declaration.axis is not None:
             structure.require_cuttable(tree, name, declaration.axis)
@@ -194,6 +196,8 @@ class TrackedState:
 def _declared(value: Any) -> Declared:
     if isinstance(value, Declared):
         return value
+    if isinstance(value, ShardedObject):
+        return sharded(value, value.sharded_axis)
     return Declared(value, Declaration("a reducer" if isinstance(value, GradientReducer) else "replicated"))
 
 

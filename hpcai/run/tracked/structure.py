@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.tracked import arrays
+from hpcai.run.tracked.declarations import ShardedObject
 from hpcai.run.tracked.kinds import KEY, KINDS, LOADER, OBJECT, PARAMETERS
 from hpcai.run.tracked.tree import ARRAY, PLAIN, StateNode, array_form, digest_of_all, digests, is_cut, nodes, path_of
 
@@ -82,7 +83,7 @@ def require_restorable(tree: StateNode, name: str, tracked: Structure) -> None:
 def require_cuttable(tree: StateNode, name: str, axis: int) -> None:
     """Raise UsageError unless a tree is a nest of arrays that have this axis."""
     for path, node in nodes(tree, name):
-        if node.kind in KINDS and KINDS[node.kind].exports:
+        if node.kind in KINDS and KINDS[node.kind].exports and not isinstance(node.source, ShardedObject):
             raise UsageError(f"{path}: sharded expected arrays or nests of them, got {type(node.source).__name__}; use per_rank")
         if node.kind == ARRAY and is_cut(node.content, axis) and not -node.content.ndim <= axis < node.content.ndim:
             raise UsageError(f"{path}: sharded expected an array with an axis {axis}, got {array_form(node.content)}")
