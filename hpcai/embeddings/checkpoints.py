@@ -143,7 +143,7 @@ class TableCheckpoints:
             store.probe()
             store.discard()
             if others := [name for name in store.names() if naming.step_of(name) > last]:
-                log.warn(f"moved checkpoints that this run does not continue to {store.set_aside(others)}")
+                log.notice(f"moved checkpoints that this run does not continue to {store.set_aside(others)}")
             retention.scan()
         except OSError as error:
             raise CheckpointError(f"checkpoints cannot be written to {_address(store)}: {one_line(error)}") from None

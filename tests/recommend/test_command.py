@@ -15,6 +15,7 @@ from hpcai.comm import threads
 from hpcai.errors import CheckpointError, DataError, HpcaiError, UsageError
 from hpcai.recommend import clicks, model
 from hpcai.recommend.__main__ import _recommend
+from hpcai.report import __main__ as report
 from tests.command import children, end, needs_mpirun, run, start, wait_for
 
 PROGRAM = ("-m", "hpcai.recommend")
@@ -193,7 +194,7 @@ def test_only_the_last_checkpoint_must_be_written(recommend, monkeypatch, capsys
     assert re.findall(r"step-0*(\d) could not be written", capsys.readouterr().err) == ["1", "2", "3"]
 
 
-def test_a_resumed_run_has_the_metrics_of_each_step(recommend, tmp_path, monkeypatch):
+def test_a_resumed_run_has_the_metrics_of_each_step_and_a_report(recommend, tmp_path, monkeypatch):
     monkeypatch.setattr(clicks, "TEST_SAMPLES", 1000)
     losses = []
     train_step = model.train_step
@@ -217,3 +218,5 @@ def test_a_resumed_run_has_the_metrics_of_each_step(recommend, tmp_path, monkeyp
     summary = json.loads((tmp_path / "many/summary.json").read_text())
     assert f"AUC {summary['metrics']['test_auc']:.4f}" in output
     assert summary["options"]["batch"] == 1001
+    assert report.main(["many"]) == 0
+    assert "test_auc" in (tmp_path / "many/report.html").read_text()

@@ -11,6 +11,7 @@ from hpcai import nn, rl
 from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, NonFiniteError, UsageError
+from hpcai.report import __main__ as report
 from hpcai.rl import networks, policy_gradient
 
 ALGORITHMS = {
@@ -209,6 +210,8 @@ def test_the_metrics_are_the_history(algorithm, tmp_path, capsys):
     episodes = [own["episodes"] for own in history]
     mean = np.average([own["return"] for own in history], weights=episodes)
     assert capsys.readouterr().out == f"step {history[-1]['steps']}: mean return {mean:.4g} of {sum(episodes)} episodes\n"
+    assert report.main([str(tmp_path)]) == 0
+    assert "env_steps" in (tmp_path / "report.html").read_text()
 
 
 def test_a_run_without_steps_to_make_has_a_checkpoint_and_changes_nothing(tmp_path):

@@ -17,8 +17,11 @@ from hpcai import rl
 rank, (algorithm, folder, elastic, signal, victims) = hpcai.init().rank, sys.argv[1:]
 
 def strike(agent):
-    if eval(victims).get(agent.iterations) == rank:
+    victim = eval(victims).get(agent.iterations)
+    if victim == rank:
         os.kill(os.getpid(), int(signal))
+    if isinstance(victim, tuple) and victim[0] == rank:  # it dies at the next call of a function of that name
+        sys.setprofile(lambda frame, *_: frame.f_code.co_name == victim[1] and os.kill(os.getpid(), int(signal)))
 
 settings = {"rollout": 10} if algorithm == "ppo" else {"population": 4}
 envs = rl.Environments("Pendulum-v1", 4, max_episode_steps=10)
@@ -53,3 +56,13 @@ def test_the_survivors_go_on(algorithm, tmp_path):
     assert (tmp_path / "a/checkpoints/step-000000006").exists()
     if algorithm != "ppo":  # which begins new episodes
         assert out.split()[-1] == run(1, algorithm, tmp_path / "b")[1].split()[-1]
+
+
+@needs_ulfm
+def test_ranks_may_fail_in_a_recovery_and_in_the_last_checkpoint(tmp_path):
+    victims = {1: (1, "spread_over"), 2: 3, 6: (0, "_commit")}
+    code, out, err = run(4, "evolution_strategies", tmp_path / "a", "shrink", 9, victims, launcher=ULFM)
+    assert code == 0, err
+    assert "ranks 1, 3 of 4 failed; 2 go on after step 1" in err
+    assert out.splitlines()[-1] == run(1, "evolution_strategies", tmp_path / "b")[1].splitlines()[-1]
+    assert (tmp_path / "a/checkpoints/step-000000006/manifest.json").exists()
