@@ -1,4 +1,4 @@
-"""What tracked state costs: the copy before each step of an elastic `Run.repeat`, and the part of a checkpoint for which steps wait.
+"""What tracked state costs: the copy before each step of an elastic `Run.repeat`, and the capture of a checkpoint.
 
     mpirun -n 2 python -m bench.tracking
 

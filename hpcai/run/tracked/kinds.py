@@ -141,7 +141,7 @@ def _join_set(source: Any, content: list[Any], members: Members) -> Any:
 
 @functools.cache
 def _named_tuple(fields: tuple[str, ...]) -> Any:
-    return collections.namedtuple("Restored", fields, rename=True)  # type: ignore[misc]
+    return collections.namedtuple("Restored", fields, rename=True)
 
 
 def _join_named_tuple(source: Any, content: None, members: Members) -> Any:
@@ -216,7 +216,7 @@ def _generator_kind(generator: GeneratorType) -> StateKind:
 
 
 def _join_loader(source: Loader, content: None, members: Members) -> Loader:
-    source.go_to(source.position_in(members))  # type: ignore[arg-type]
+    source.go_to(source.position_in(members))
     return source
 
 

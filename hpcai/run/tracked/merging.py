@@ -30,10 +30,10 @@ UNCHANGED = StateNode("unchanged", members={})
 
 
 class PartialMerge(NamedTuple):
-    """The merge of a number or an array over `count` ranks. values: floats have 64 bits. like: a value of the result's type."""
+    """The merge of a number or an array over so many `ranks`. values: floats have 64 bits. like: a value of the result's type."""
 
     values: Any
-    count: int
+    ranks: int
     like: Any
 
 
@@ -41,7 +41,7 @@ def _mean(a: PartialMerge, b: PartialMerge) -> Any:
     if np.array_equal(a.values, b.values):  # also long integers stay exact
         return a.values
     with np.errstate(invalid="ignore"):
-        mean = a.values * (a.count / (a.count + b.count)) + b.values * (b.count / (a.count + b.count))
+        mean = a.values * (a.ranks / (a.ranks + b.ranks)) + b.values * (b.ranks / (a.ranks + b.ranks))
     return np.where(a.values == b.values, a.values, mean)
 
 
@@ -161,7 +161,7 @@ def _combined_content(a: Any, b: Any, rule: str, path: str) -> Any:
     if np.shape(a.values) != np.shape(b.values):
         raise _unmergeable(path, rule, _shown(a), _shown(b))
     like = b.like if type(a.like) in (bool, int) else a.like  # as where a sum that began as 0 became a float on some ranks
-    return PartialMerge(_OPERATIONS[rule](a, b), a.count + b.count, like)
+    return PartialMerge(_OPERATIONS[rule](a, b), a.ranks + b.ranks, like)
 
 
 def _shown(content: Any) -> str:

@@ -28,12 +28,13 @@ class StateCopy:
         self._reducers: dict[str, Any] = {}
         self._loaders: list[Loader] | None = None
         self._unbound = ""
+        spares = {} if before is None else before._trees
         for name, value in values.items():
             if declarations[name].spread == "a reducer":
                 value.remember()
                 self._reducers[name] = value
             else:
-                self._trees[name] = _copied(kinds.describe(value, name), before and before._trees.get(name))
+                self._trees[name] = _copied(kinds.describe(value, name), spares.get(name))
 
     def restore(self, ranks: StateRanks) -> dict[str, Any]:
         """Return the values, restored and bound to these ranks. Collective. The copy stays as it is.
@@ -46,12 +47,16 @@ class StateCopy:
             raise RanksLost(f"{unbound} cannot go on with other ranks; track an hpcai.data.loader of the run's ranks; {_RESUME}")
         try:
             trees = {name: self._for_survivors(name, ranks) for name in sorted(self._trees)}
-            ranks.on_all(lambda: [loader.rebind(ranks.comm) for loader in self._loaders or ()])
+            ranks.on_all(lambda: self._rebind_loaders(ranks))
         except (CheckpointError, DataError) as error:
             raise RanksLost(f"the ranks that are left cannot go on: {error}") from None
         for reducer in self._reducers.values():
             reducer.recover(ranks.comm)
         return self._reducers | {name: kinds.restore(self._trees[name], tree) for name, tree in trees.items()}
+
+    def _rebind_loaders(self, ranks: StateRanks) -> None:
+        for loader in self._loaders or ():
+            loader.rebind(ranks.comm)
 
     def _find_loaders(self) -> list[Loader]:
         """Return the loaders that all ranks share, and note one that cannot be bound to other ranks."""

@@ -17,7 +17,7 @@ from hpcai.run.tracked.encoding import ArrayAddress
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState, SavedTree
 from hpcai.run.tracked.structure import RestoreCheck, other_state, require_fitting, structure_of
-from hpcai.run.tracked.tree import StateNode, array_form, array_leaves, is_cut, with_arrays
+from hpcai.run.tracked.tree import ARRAY, StateNode, array_form, array_leaves, is_cut, nodes, with_arrays
 
 
 class Restoration(NamedTuple):
@@ -47,8 +47,14 @@ class Resumption:
         else:
             fitted = self.saved.tree(name)
             self._require_fitting(name, own, fitted)
-        target = self._ranks.on_all(lambda: self._check.target(own, fitted.tree, name))
-        return Restoration(partial(kinds.restore, target, fitted.tree), fitted.beginnings)
+        # A program that makes a new pytree in each step may still use its first one, as a reference model.
+        in_place = not (self.was_rebound(name) and _is_of_jax(own, name))
+        target = self._ranks.on_all(lambda: self._check.target(own, fitted.tree, name, in_place))
+        return Restoration(partial(kinds.restore, target, fitted.tree, in_place), fitted.beginnings)
+
+    def was_rebound(self, name: str) -> bool:
+        """Return whether the run has given a name another object. Not collective."""
+        return bool(self.saved.index[name].get("rebound"))
 
     def require_all_tracked(self, names: Collection[str]) -> None:
         """Raise CheckpointError if the checkpoint has a name that is not among these."""
@@ -151,6 +157,10 @@ class Resumption:
             )
         occasion = f"step {self.saved.step} on {ranks.size}"
         return SavedTree(merging.reseeded(merged, name, occasion, ranks.rank), first.beginnings)
+
+
+def _is_of_jax(tree: StateNode, name: str) -> bool:
+    return {node.traits[0] for _, node in nodes(tree, name) if node.kind == ARRAY} == {"jax"}
 
 
 def _in_words(declaration: Declaration) -> str:

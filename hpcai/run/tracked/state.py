@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -52,6 +53,7 @@ class TrackedState:
         self._resumption: Resumption | None = None
         self._copy: StateCopy | None = None
         self._replaced: set[str] = set()
+        self._rebound: set[str] = set()  # the names that have got another object, in earlier starts too
         self._first_step: int | None = None
         self._first_digests: dict[str, str] = {}
 
@@ -86,6 +88,8 @@ class TrackedState:
             if value.declaration != self._declarations[name]:
                 raise UsageError(f"{name}: expected the declaration that track got first, got another; give the value alone")
             value = value.value
+        if value is not self.values[name]:
+            self._rebound.add(name)
         self.values[name] = value
         self._replaced.add(name)
 
@@ -93,6 +97,7 @@ class TrackedState:
         """Before the first step, check that all of the resumed checkpoint is tracked. Collective. Raises: on all ranks."""
         if (resumption := self._resumed()) is not None:
             resumption.require_all_tracked(self.values)
+            self._rebound.update(filter(resumption.was_rebound, self.values))
         self._resumption = None
         self._replaced.clear()
 
@@ -113,7 +118,7 @@ class TrackedState:
                 layout.add_tree(name, declarations[name], trees[name], beginnings)
             else:
                 layout.add_records(name, declarations[name], trees[name], beginnings, ranks.common(found[name]))
-        return layout.capture(step)
+        return layout.capture(step, self._rebound)
 
     def remember(self) -> None:
         """As RecoverableState.remember."""
@@ -184,7 +189,7 @@ class TrackedState:
             self._first_digests = present
             return
         unchanged = {name for name, digest in present.items() if digest and digest == self._first_digests[name]}
-        stale = sorted(self._ranks.comm.allreduce_object(unchanged - self._replaced, set.intersection))
+        stale = sorted(self._ranks.comm.allreduce_object(unchanged - self._replaced, operator.and_))
         self._first_digests = {}
         if stale and self._ranks.rank == 0:
             log.warn(

@@ -101,7 +101,7 @@ class RestoreCheck:
     def target(self, own: StateNode | None, saved: StateNode, path: str, in_place: bool = True) -> StateNode | None:
         """Return the tree into which `saved` is restored: `own`, with copies of containers that stand for two saved values.
 
-        That is the case after `average = params` in JAX. Raises: CheckpointError, DataError, UsageError.
+        That is the case after `average = params`. Raises: CheckpointError, DataError, UsageError.
         """
         if saved.kind == ARRAY and (own is None or own.kind != ARRAY):
             arrays.require_imported(saved.traits[0], path)

@@ -63,8 +63,13 @@ class StateLayout:
         self._parts.append(ArrayRun(PARTS, self._parts_bytes + self._ranks.rank * row.nbytes, row))
         self._parts_bytes += self._ranks.size * row.nbytes
 
-    def capture(self, step: int) -> Capture:
-        """Return this rank's runs: a chunk of the shared bytes, and its own parts. Rank 0 adds the index."""
+    def capture(self, step: int, rebound: Collection[str]) -> Capture:
+        """Return this rank's runs: a chunk of the shared bytes, and its own parts. Rank 0 adds the index.
+
+        rebound: the names that the program has given another object.
+        """
+        for name in rebound:
+            self._index[name]["rebound"] = True
         chunk = self._ranks.comm.chunk(self._shared_bytes)
         runs = []
         at = 0

@@ -105,6 +105,22 @@ def test_one_pytree_under_two_names_comes_back_as_two(tmp_path):
     assert (values["params"]["layers"][0][0], values["average"]["layers"][0][0]) == (2, 1)
 
 
+def test_a_pytree_is_changed_only_if_the_program_changes_it(tmp_path):
+    first = []
+
+    def pytrees(comm):
+        first.append({"new": {"w": jnp.zeros(1)}, "changed": {"w": jnp.zeros(1)}})
+        return dict(first[-1])
+
+    def step(values, number, comm):
+        values["changed"]["w"] += 1
+        return {"changed": values["changed"]} | ({} if number else {"new": {"w": jnp.ones(1)}})
+
+    for total in (1, 2, 3):
+        (values,) = train(tmp_path, 1, pytrees, step, total)
+        assert (values["new"]["w"][0], first[-1]["new"]["w"][0], first[-1]["changed"]["w"][0]) == (1, 0, total)
+
+
 def test_keys_and_parts_go_to_other_ranks(tmp_path):
     def spread(comm):
         key = jax.random.key(comm.rank, impl="rbg")

@@ -209,6 +209,15 @@ def test_a_process_may_resume_with_its_trained_state_and_a_new_one_after_it(tmp_
     assert train(tmp_path, 1, lambda comm: {"losses": []}, step, 4) == [{"losses": [0, 1, 2, 3]}]
 
 
+def test_one_list_under_two_keys_comes_back_as_two(tmp_path):
+    def make(comm):
+        losses = []
+        return {"x": {"best": losses, "all": losses}}
+
+    train(tmp_path, 1, make, lambda state, number, comm: state["x"].update(best=[1], all=[2, 1]), 1)
+    assert train(tmp_path, 1, make, no_step, 1) == [{"x": {"best": [1], "all": [2, 1]}}]
+
+
 def test_a_run_without_state_resumes_its_step(tmp_path):
     numbers = []
     for total in (2, 3):

@@ -1,0 +1,41 @@
+"""Arrays on a GPU stay there."""
+
+import pytest
+
+import hpcai
+from tests.device import library
+from tests.run.tracked.helpers import after_failure, no_step, train
+
+pytestmark = pytest.mark.slow
+
+
+def make(comm):
+    cupy = library("cupy")
+    return {"x": [cupy.zeros(3), cupy.zeros((2, 4), "f4")[:, ::2]], "part": hpcai.sharded(cupy.zeros(2 // comm.size))}
+
+
+def step(state, number, comm):
+    for x in (*state["x"], state["part"]):
+        x.fill(comm.rank + 1 if x is state["part"] else 7)
+    state["x"].append(state["x"][0].copy())
+
+
+def test_arrays_are_restored_in_place(tmp_path):
+    cupy = library("cupy")
+    train(tmp_path, 2, make, step, 1)
+    given = []
+
+    def noting(comm):
+        state = make(comm)
+        given.extend(state["x"])
+        return state
+
+    (state,) = train(tmp_path, 1, noting, no_step, 1)
+    assert [x.get().tolist() for x in (*given, state["x"][2], state["part"])] == [[7] * 3, [[7, 7]] * 2, [7] * 3, [1, 2]]
+    assert isinstance(state["x"][2], cupy.ndarray)
+
+
+def test_arrays_return_to_the_start_of_the_step():
+    library("cupy")
+    (values,) = after_failure(2, [], make, lambda values, comm: step(values, 0, comm), lambda values, comm: values)[:1]
+    assert [x.get().sum() for x in (*values["x"], values["part"])] == [0, 0, 0]
