@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Iterator, Mapping, ValuesView
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -251,7 +251,7 @@ class GradientReducer:
         """Keep a copy of the present state for `recover`."""
         self._remembered = self.save()
 
-    def recover(self, comm: Communicator, survivors: Sequence[int] = ()) -> None:
+    def recover(self, comm: Communicator) -> None:
         """Return to the remembered state, on other ranks. The residuals of failed ranks are lost."""
         remembered = self._remembered or states.empty(comm.size)
         self.comm = comm
