@@ -59,8 +59,9 @@ def test_the_survivors_go_on(algorithm, tmp_path):
 
 
 @needs_ulfm
-def test_ranks_may_fail_in_a_recovery_and_in_the_last_checkpoint(tmp_path):
-    victims = {1: (1, "spread_over"), 2: 3, 6: (0, "_commit")}
+@pytest.mark.parametrize("last", ["_commit", "_write_summary"])
+def test_ranks_may_fail_in_a_recovery_and_after_the_last_step(last, tmp_path):
+    victims = {1: (1, "spread_over"), 2: 3, 6: (0, last)}
     code, out, err = run(4, "evolution_strategies", tmp_path / "a", "shrink", 9, victims, launcher=ULFM)
     assert code == 0, err
     assert "ranks 1, 3 of 4 failed; 2 go on after step 1" in err
