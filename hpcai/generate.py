@@ -1,4 +1,4 @@
-"""Text from a language model, on all ranks: mpirun -n N python -m hpcai.generate CHECKPOINT --prompt TEXT, or --chat"""
+"""Text from a language model, on all ranks: mpirun -n N hpcai generate CHECKPOINT --prompt TEXT, or --chat"""
 
 from __future__ import annotations
 

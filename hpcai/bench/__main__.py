@@ -1,4 +1,4 @@
-"""`python -m hpcai.bench`: compares hpcai with this site's MPI, or forecasts a training step."""
+"""`hpcai bench`: compares hpcai with this site's MPI, or forecasts a training step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`python -m hpcai.bench --forecast`: the time and the memory of a training step on nodes that are not there.
+"""`hpcai bench --forecast`: the time and the memory of a training step on nodes that are not there.
 
 forecast_step.py      rehearses the trainer's step on forecast_rank.py, a communicator that only records
 forecast_cost.py      counts the recorded calls in their schedules, and adds up the step
@@ -45,13 +45,13 @@ MAX_RANKS = 1 << 20
 
 DESCRIPTION = """Forecast a training step on many nodes: its time, the share of communication, and the memory of a node.
 
-  python -m hpcai.bench --forecast --nodes 16,64,256 --ranks-per-node 128 --batch-per-rank 4 --link-gbit 200 -- --model mlp
+  hpcai bench --forecast --nodes 16,64,256 --ranks-per-node 128 --batch-per-rank 4 --link-gbit 200 -- --model mlp
 
 The options after -- are those of hpcai.train. No launcher is needed. Under one, its ranks measure the link and the node."""
 
 
 def main(arguments: list[str]) -> int:
-    """Run the forecast with the arguments of `python -m hpcai.bench`, and return the exit code."""
+    """Run the forecast with the arguments of `hpcai bench`, and return the exit code."""
     if launch().size > 1 or asks_help(arguments):
         return run_main(PROGRAM, arguments, _run, lambda words: _parser().print_help())
     try:

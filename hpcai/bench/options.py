@@ -1,4 +1,4 @@
-"""The options of `python -m hpcai.bench`."""
+"""The options of `hpcai bench`."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from hpcai.reduce.named import by_name
 DESCRIPTION = """\
 Compare hpcai with this site's MPI on the ranks of this job, in about a minute.
 
-    mpirun -n 8 python -m hpcai.bench
-    mpirun -n 8 python -m hpcai.bench --json bench.json --plot bench.png
-    mpirun -n 8 python -m hpcai.bench --parts collectives --collectives allreduce -b 1M -e 1G
+    mpirun -n 8 hpcai bench
+    mpirun -n 8 hpcai bench --json bench.json --plot bench.png
+    mpirun -n 8 hpcai bench --parts collectives --collectives allreduce -b 1M -e 1G
 
 Start it as you start a training run. The exit code is 1 if any value is wrong.
 
 To forecast a training step on more nodes than you have (--forecast --help says more):
 
-    python -m hpcai.bench --forecast --nodes 256 --ranks-per-node 128 -- TRAINING OPTIONS
+    hpcai bench --forecast --nodes 256 --ranks-per-node 128 -- TRAINING OPTIONS
 """
 
 PARTS = ("link", "collectives", "compression", "step")

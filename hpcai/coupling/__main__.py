@@ -1,4 +1,4 @@
-"""Print the folder of hpcai.h and hpcai.f90, as in: mpicc -I "$(python -m hpcai.coupling)" solver.c"""
+"""Print the folder of hpcai.h and hpcai.f90, as in: mpicc -I "$(hpcai coupling)" solver.c"""
 
 import argparse
 from pathlib import Path

@@ -1,8 +1,8 @@
-"""`python -m hpcai.data`: look at, check and rewrite data sets in files, and train a tokenizer.
+"""`hpcai data`: look at, check and rewrite data sets in files, and train a tokenizer.
 
-    python -m hpcai.data inspect s3://bucket/clicks
-    mpirun -n 8 python -m hpcai.data verify photos
-    mpirun -n 8 python -m hpcai.data shard photos photo-shards --test 0.1
+    hpcai data inspect s3://bucket/clicks
+    mpirun -n 8 hpcai data verify photos
+    mpirun -n 8 hpcai data shard photos photo-shards --test 0.1
 
 A source is a folder, a file, a pattern or a URL with Parquet, Arrow, JSON lines, WebDataset's tar, Mosaic's MDS, images, sounds,
 .npy arrays or tokens. The ranks divide the files among them.

@@ -1,10 +1,10 @@
-"""`python -m hpcai.doctor`: tests what this machine's MPI, launcher and memory can do.
+"""`hpcai doctor`: tests what this machine's MPI, launcher and memory can do.
 
-    mpirun -n 4 python -m hpcai.doctor           # a table of checks, with advice for each that fails
-    mpirun -n 4 python -m hpcai.doctor --tune    # also measure the all-reduce's algorithms and barriers, and cache the result
-    mpirun -n 4 python -m hpcai.doctor --compress --data digits --model mlp    # also predict what each --compress would take
+    mpirun -n 4 hpcai doctor           # a table of checks, with advice for each that fails
+    mpirun -n 4 hpcai doctor --tune    # also measure the all-reduce's algorithms and barriers, and cache the result
+    mpirun -n 4 hpcai doctor --compress --data digits --model mlp    # also predict what each --compress would take
 
-    mpirun -n 4 python -m hpcai.doctor --strategy --data digits --model mlp    # the same for each --strategy
+    mpirun -n 4 hpcai doctor --strategy --data digits --model mlp    # the same for each --strategy
 
 With --compress and --strategy the options of hpcai.train may follow, which name data, model and batch.
 

@@ -1,12 +1,12 @@
-"""`python -m hpcai.export`: converts a checkpoint to another library's format, or back.
+"""`hpcai export`: converts a checkpoint to another library's format, or back.
 
-python -m hpcai.export runs/gpt --to hf --output gpt-folder            # transformers' AutoModelForCausalLM loads it
-python -m hpcai.export runs/lora --to peft --output adapter            # LoRA's adapters alone, which peft loads
-python -m hpcai.export runs/lora --to checkpoint --output runs/merged  # a run's folder that needs no base model
-python -m hpcai.export runs/digits --to safetensors --output digits.safetensors
-python -m hpcai.export runs/digits --to torch-state-dict --output digits.pt
-python -m hpcai.export runs/digits --to onnx --output digits.onnx          # onnxruntime and others run it without hpcai
-python -m hpcai.export --from hf gpt-folder --output runs/gpt          # a run's folder, as hpcai.registry takes it
+hpcai export runs/gpt --to hf --output gpt-folder            # transformers' AutoModelForCausalLM loads it
+hpcai export runs/lora --to peft --output adapter            # LoRA's adapters alone, which peft loads
+hpcai export runs/lora --to checkpoint --output runs/merged  # a run's folder that needs no base model
+hpcai export runs/digits --to safetensors --output digits.safetensors
+hpcai export runs/digits --to torch-state-dict --output digits.pt
+hpcai export runs/digits --to onnx --output digits.onnx          # onnxruntime and others run it without hpcai
+hpcai export --from hf gpt-folder --output runs/gpt          # a run's folder, as hpcai.registry takes it
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`python -m hpcai.monitor FOLDER`: write configuration files for Prometheus, Alertmanager and Grafana.
+"""`hpcai monitor FOLDER`: write configuration files for Prometheus, Alertmanager and Grafana.
 
 alerts.yml has alerts and recorded series, prometheus.yml and alertmanager.yml are examples, and dashboard.json is for Grafana.
 """

@@ -1,6 +1,6 @@
-"""`python -m hpcai.predict`: predict all rows of some data with a checkpoint.
+"""`hpcai predict`: predict all rows of some data with a checkpoint.
 
-    mpirun -n 4 python -m hpcai.predict runs/flights --data new.csv --keep-columns id --output delays.csv
+    mpirun -n 4 hpcai predict runs/flights --data new.csv --keep-columns id --output delays.csv
 
 If the data have labels, the command prints the same metrics as training. An interrupted command continues when you start it
 again, on any number of ranks; the file appears when it is complete.

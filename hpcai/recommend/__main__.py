@@ -1,4 +1,4 @@
-"""Learn which items users click, with embedding tables that are sharded over ranks: mpirun -n N python -m hpcai.recommend"""
+"""Learn which items users click, with embedding tables that are sharded over ranks: mpirun -n N hpcai recommend"""
 
 from __future__ import annotations
 

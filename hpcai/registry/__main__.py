@@ -1,8 +1,8 @@
-"""`python -m hpcai.registry`: models with names, versions and stages, in a folder and without a server.
+"""`hpcai registry`: models with names, versions and stages, in a folder and without a server.
 
-python -m hpcai.registry --folder models register digits runs/digits-mlp --key key.pem
-python -m hpcai.registry --folder models promote digits/1 production
-python -m hpcai.serve --registry models --model digits@production
+hpcai registry --folder models register digits runs/digits-mlp --key key.pem
+hpcai registry --folder models promote digits/1 production
+hpcai serve --registry models --model digits@production
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""`python -m hpcai.report RUN [RUN...]`: how a run went, or how several compare, as one HTML page.
+"""`hpcai report RUN [RUN...]`: how a run went, or how several compare, as one HTML page.
 
-python -m hpcai.report runs/digits-mlp              # writes runs/digits-mlp/report.html
-python -m hpcai.report runs/a runs/b --text         # prints a table
-python -m hpcai.report runs/sweep                   # all runs of a sweep, the best one first
+hpcai report runs/digits-mlp              # writes runs/digits-mlp/report.html
+hpcai report runs/a runs/b --text         # prints a table
+hpcai report runs/sweep                   # all runs of a sweep, the best one first
 
 The page needs no other file and no network. A run may still be going on.
 """

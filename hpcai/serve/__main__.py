@@ -1,7 +1,7 @@
-"""`python -m hpcai.serve`: answer requests over HTTP from a checkpoint, on all ranks.
+"""`hpcai serve`: answer requests over HTTP from a checkpoint, on all ranks.
 
-mpirun -n 2 python -m hpcai.serve runs/shakespeare --mesh tp=2 --port 8000
-mpirun -n 2 python -m hpcai.serve --registry models --model shakespeare@production --public-key key.pub
+mpirun -n 2 hpcai serve runs/shakespeare --mesh tp=2 --port 8000
+mpirun -n 2 hpcai serve --registry models --model shakespeare@production --public-key key.pub
 """
 
 from __future__ import annotations

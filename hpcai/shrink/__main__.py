@@ -1,6 +1,6 @@
-"""`python -m hpcai.shrink`: makes a checkpoint's model smaller, and reports its size and quality after each method.
+"""`hpcai shrink`: makes a checkpoint's model smaller, and reports its size and quality after each method.
 
-    mpirun -n 4 python -m hpcai.shrink runs/digits --prune 0.5 --data digits --output runs/smaller
+    mpirun -n 4 hpcai shrink runs/digits --prune 0.5 --data digits --output runs/smaller
 
 Methods are applied in the order in which they are given. The result is a run's folder with a checkpoint, for `hpcai.predict`,
 `hpcai.serve`, `hpcai.export`, and `hpcai.train --weights`, which trains it further.

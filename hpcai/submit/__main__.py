@@ -1,9 +1,9 @@
-"""`python -m hpcai.submit`: write a batch script into the run's folder, submit it, and follow its log.
+"""`hpcai submit`: write a batch script into the run's folder, submit it, and follow its log.
 
-    python -m hpcai.submit --nodes 2 --ranks-per-node 4 --time 1:00:00 -- --data fashion-mnist --model cnn --epochs 50
-    python -m hpcai.submit --sweep lr=0.1,0.01 --sweep seed=0,1,2 -- --optimizer sgd    # an array of six runs
-    python -m hpcai.submit --nodes 2 -- my_script.py --my-option 3                      # your own program
-    python -m hpcai.submit --scheduler pbs --account A --qsub='-l filesystems=home' -- --epochs 50
+    hpcai submit --nodes 2 --ranks-per-node 4 --time 1:00:00 -- --data fashion-mnist --model cnn --epochs 50
+    hpcai submit --sweep lr=0.1,0.01 --sweep seed=0,1,2 -- --optimizer sgd    # an array of six runs
+    hpcai submit --nodes 2 -- my_script.py --my-option 3                      # your own program
+    hpcai submit --scheduler pbs --account A --qsub='-l filesystems=home' -- --epochs 50
 
 After -- come the options of hpcai.train. Options with which the run would fail are rejected before the job is queued. The job
 goes on from its newest checkpoint, and asks for another allocation when its time is up, it is pre-empted, or a node fails.

@@ -1,8 +1,8 @@
-"""`python -m hpcai.torch`: runs a PyTorch program over MPI, unchanged. It replaces torchrun and Gloo.
+"""`hpcai torch`: runs a PyTorch program over MPI, unchanged. It replaces torchrun and Gloo.
 
-mpirun -n 4 python -m hpcai.torch train.py --epochs 3
-mpirun -n 4 python -m hpcai.torch --compress int8 -m package.train
-mpirun -n 4 python -m hpcai.torch --compare gloo      # is it faster on these nodes?
+mpirun -n 4 hpcai torch train.py --epochs 3
+mpirun -n 4 hpcai torch --compress int8 -m package.train
+mpirun -n 4 hpcai torch --compare gloo      # is it faster on these nodes?
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`python -m hpcai.train`: rank 0 parses the options, all ranks train, and all ranks end in the same way."""
+"""`hpcai train`: rank 0 parses the options, all ranks train, and all ranks end in the same way."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run a Horovod program unchanged, including its imports: mpirun -n 4 python -m hpcai.torch.horovod train.py --epochs 3"""
+"""Run a Horovod program unchanged, including its imports: mpirun -n 4 hpcai torch.horovod train.py --epochs 3"""
 
 from __future__ import annotations
 
