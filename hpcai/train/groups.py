@@ -189,7 +189,7 @@ class Parallelism(NamedTuple):
     balances: bool
 
 
-class Reduction(NamedTuple):
+class ReductionSettings(NamedTuple):
     """How losses and gradients are summed over ranks.
 
     loss: "mean" or "sum" over a batch.
@@ -221,7 +221,7 @@ class StrategySettings(NamedTuple):
         return strategies.has_servers(self.name)
 
 
-class Compression(NamedTuple):
+class CompressionSettings(NamedTuple):
     """How gradients are compressed.
 
     codec: as for --compress; "auto" only while a plan is made.
@@ -243,7 +243,7 @@ class Compression(NamedTuple):
         """The codec, and those of the exceptions."""
         return (self.codec, *(codec for _, codec in self.exceptions))
 
-    def with_codec(self, codec: str) -> Compression:
+    def with_codec(self, codec: str) -> CompressionSettings:
         """Return the settings with another codec than "reproducible". Without compression there are no exceptions."""
         return self._replace(codec=codec, exceptions=() if codec == "none" else self.exceptions, fixed_micro_batch=0)
 

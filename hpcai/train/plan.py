@@ -35,9 +35,9 @@ class TrainingPlan(NamedTuple):
     privacy: Mapping[str, float] | None
 
     parallelism: groups.Parallelism
-    reduction: groups.Reduction
+    reduction: groups.ReductionSettings
     strategy: groups.StrategySettings
-    compression: groups.Compression
+    compression: groups.CompressionSettings
 
     robust: groups.RobustSettings | None
     guard: groups.GuardSettings | None

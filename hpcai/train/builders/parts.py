@@ -36,7 +36,7 @@ from hpcai.strategies.strategy import Setup, Strategy
 from hpcai.strategies.wrappers.orthogonalised import orthogonalised
 from hpcai.train.builders import class_weights, own_codec, user_objects
 from hpcai.train.groups import (
-    Compression,
+    CompressionSettings,
     Failures,
     LearningRate,
     ModelSettings,
@@ -142,7 +142,7 @@ def with_muon(settings: OptimizerSettings, model: Model, whole: Model, inner: St
 
 
 def build_reducers(
-    compression: Compression, model: Model, buckets: list[slice], ranks: int, tensor_parallel: bool = False
+    compression: CompressionSettings, model: Model, buckets: list[slice], ranks: int, tensor_parallel: bool = False
 ) -> list[BucketReducer]:
     """Return a reducer for each bucket; an empty list if gradients are summed uncompressed.
 
@@ -169,7 +169,7 @@ def build_reducers(
 
 
 def build_strategy(
-    settings: StrategySettings, compression: Compression, failures: Failures, setup: Setup, inner: Strategy
+    settings: StrategySettings, compression: CompressionSettings, failures: Failures, setup: Setup, inner: Strategy
 ) -> Strategy:
     """Return the strategy for replicas that differ. inner: the strategy within each replica."""
 
@@ -192,7 +192,7 @@ def build_strategy(
     return strategies.build(settings.name, settings.values, inputs)
 
 
-def _choice(compression: Compression, name: str) -> str:
+def _choice(compression: CompressionSettings, name: str) -> str:
     """Return the name of the codec for the array of that name."""
     return next((choice for pattern, choice in compression.exceptions if fnmatch(name, pattern)), compression.codec)
 

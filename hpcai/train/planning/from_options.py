@@ -224,9 +224,9 @@ def parallelism(options: Options, ranks: int) -> groups.Parallelism:
     )
 
 
-def reduction(options: Options) -> groups.Reduction:
+def reduction(options: Options) -> groups.ReductionSettings:
     """Return how losses and gradients are summed."""
-    return groups.Reduction(options.loss_reduction, options.allreduce_algorithm, options.overlap, options.bucket_bytes)
+    return groups.ReductionSettings(options.loss_reduction, options.allreduce_algorithm, options.overlap, options.bucket_bytes)
 
 
 def strategy(options: Options) -> groups.StrategySettings:
@@ -234,9 +234,9 @@ def strategy(options: Options) -> groups.StrategySettings:
     return groups.StrategySettings(options.strategy, choices.values(strategies.row(options.strategy), options))
 
 
-def compression(options: Options) -> groups.Compression:
+def compression(options: Options) -> groups.CompressionSettings:
     """Return how gradients are compressed."""
-    return groups.Compression(
+    return groups.CompressionSettings(
         codec=options.compress,
         exceptions=options.compress_layers,
         warmup_steps=options.compress_warmup_steps,

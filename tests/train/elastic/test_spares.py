@@ -15,7 +15,7 @@ STEPS = """
 import sys
 from hpcai.comm import threads
 from hpcai.train import epoch
-from hpcai.train.setup import data
+from tests.train import planned
 from hpcai.train.elastic import spares
 from hpcai.train.options.parser import parse
 from tests.train.planned import new_replica
