@@ -81,6 +81,12 @@ def alltoall(comm: Communicator, world: Any, n: int) -> Sides:
     return Sides(lambda: comm.alltoall(x, out), lambda: world.Alltoall(x, out), out)
 
 
+def reduce_scatter(comm: Communicator, world: Any, n: int) -> Sides:
+    out = values(comm, max(1, n // comm.size))
+    x = values(comm, comm.size * out.size)
+    return Sides(lambda: comm.reduce_scatter(x, out=out), lambda: world.Reduce_scatter_block(x, out), out)
+
+
 def bitwise(comm: Communicator, world: Any, n: int) -> Sides:
     from mpi4py import MPI
 
@@ -160,6 +166,7 @@ ROWS = {
     "allreduce-out": Row(allreduce),
     "allgather-out": Row(allgather),
     "alltoall-out": Row(alltoall),
+    "reduce_scatter-out": Row(reduce_scatter),
     "bor-out": Row(bitwise),
     "number": Row(number, to_bytes=SIZES[0]),
     "allgatherv-known": Row(partial(allgatherv, is_known=True)),

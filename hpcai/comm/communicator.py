@@ -26,13 +26,14 @@ from hpcai.comm import (
     mismatch,
     objects,
     operands,
-    out_of_place,
     patience,
     pickles,
     pipelined,
     plans,
+    rooted_calls,
     sameness,
     scalars,
+    uneven_calls,
     votes,
 )
 from hpcai.comm.algorithms import schedule
@@ -482,11 +483,17 @@ class Communicator:
             shape = operands.chunk_shape(out, source, _own_chunk(source.size, self.size, self.rank))
         except (TypeError, ValueError) as problem:
             self._refuse("reduce_scatter", problem)
-        operands.store(out, self.reduce_scatter(source.copy(), op, algorithm=algorithm).reshape(shape))
+        is_plain = algorithm == "auto" and type(op) is str and op in ("sum", "mean") and source.dtype in FOLD_CODES
+        if is_plain and operands.is_plain_pair(out, source):
+            self._reduce_scatter_into(cast(Array, out), source, op)
+            return out
+        copy = source.copy()
+        operands.release(x)
+        operands.store(out, self.reduce_scatter(copy, op, algorithm=algorithm).reshape(shape))
         return out
 
     def _reduce_scatter_into(self, out: Array, x: Array, op: str) -> None:
-        """As `reduce_scatter`, but write this rank's chunk to `out` and only read `x`. For hpcai.torch, which checks the arrays.
+        """As `reduce_scatter`, but write this rank's chunk to `out` and only read `x`. The caller checks the arrays.
 
         Args:   out: flat array of the chunk's length and dtype, which does not overlap `x`.
                 x: flat numpy array of a dtype that the kernels fold.
@@ -595,7 +602,7 @@ class Communicator:
                 self._refuse("reduce", problem)
             total = self._on_number("reduce", x, op, int(root))
             return cast(T, total) if self.rank == root else None
-        result: T | None = self._guarded("reduce", out_of_place.reduce, x, op, root, out)
+        result: T | None = self._guarded("reduce", rooted_calls.reduce, x, op, root, out)
         return result
 
     def gather(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
@@ -610,7 +617,7 @@ class Communicator:
         """
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             return self.gather_object(x, root)
-        return self._guarded("gather", out_of_place.gather, x, root, out)
+        return self._guarded("gather", rooted_calls.gather, x, root, out)
 
     def scatter(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
         """Give row r of the root's `x` to rank r. `x` is only read.
@@ -627,7 +634,7 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.scatter(np.arange(4).reshape(2, 2) if comm.rank == 0 else None))
         [array([0, 1]), array([2, 3])]
         """
-        return self._guarded("scatter", out_of_place.scatter, x, root, out)
+        return self._guarded("scatter", rooted_calls.scatter, x, root, out)
 
     def allgatherv(self, x: Any, *, out: Any = None, return_counts: bool = False) -> Any:
         """Concatenate all ranks' `x` along the first axis, whose length may differ between ranks and may be 0. `x` is only read.
@@ -643,7 +650,7 @@ class Communicator:
         >>> threads.run(3, lambda comm: comm.allgatherv(np.full(comm.rank, comm.rank), return_counts=True))[0]
         (array([1, 2, 2]), array([0, 1, 2]))
         """
-        return self._guarded("allgatherv", out_of_place.allgatherv, x, out, return_counts)
+        return self._guarded("allgatherv", uneven_calls.allgatherv, x, out, return_counts)
 
     def alltoallv(self, x: Any, counts: Any, *, out: Any = None, return_counts: bool = False) -> Any:
         """Send the first counts[0] rows of `x` to rank 0, the next counts[1] to rank 1, and so on. `x` is only read.
@@ -658,7 +665,7 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.alltoallv(np.arange(3) + 10 * comm.rank, [1, 2]))
         [array([ 0, 10]), array([ 1,  2, 11, 12])]
         """
-        return self._guarded("alltoallv", out_of_place.alltoallv, x, counts, out, return_counts)
+        return self._guarded("alltoallv", uneven_calls.alltoallv, x, counts, out, return_counts)
 
     def _guarded(self, kind: str, call: Callable[..., Any], *arguments: Any) -> Any:
         """Return `call(self, *arguments)`, as `exclusive` would, but under the name `kind`."""

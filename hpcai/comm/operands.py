@@ -28,6 +28,12 @@ def readable(kind: str, x: Any) -> Array:
     return view
 
 
+def release(x: Any) -> None:
+    """Make the library of an input on a GPU wait for the copies from it that this thread has queued."""
+    if foreign.is_on_gpu(x) and not foreign.is_jax(x) and (borrowed := foreign.borrow(x, writable=False)):
+        borrowed.give_back()
+
+
 def on_host(kind: str, x: Any) -> Array:
     """Return an input as an aligned numpy array in C order, which is a copy only if it must be. Raises: TypeError."""
     return np.require(np.asarray(to_host(readable(kind, x))), requirements=["C", "A"])
@@ -65,6 +71,13 @@ def chunk_shape(out: Any, source: Array, chunk: slice) -> tuple[int, ...]:
     return view.shape
 
 
+def is_plain_pair(out: Any, x: Any) -> bool:
+    """Return whether both are flat, aligned and contiguous numpy arrays without a common byte."""
+    if type(x) is not np.ndarray or type(out) is not np.ndarray or x.ndim != 1 or out.ndim != 1:
+        return False
+    return x.flags.c_contiguous and x.flags.aligned and out.flags.carray and not np.may_share_memory(x, out)
+
+
 def store(out: Any, values: Array) -> None:
     """Write the values to an `out` that has been checked."""
     if borrowed := foreign.borrow(out):
@@ -79,6 +92,7 @@ def copy_to_out(kind: str, out: Any, x: Any) -> None:
     source = readable(kind, x)
     checked_out(kind, out, source.shape, source.dtype)
     store(out, source)
+    release(x)
 
 
 def copy_to_chunk(out: Any, x: Any, rank: int, size: int) -> None:
@@ -91,6 +105,7 @@ def copy_to_chunk(out: Any, x: Any, rank: int, size: int) -> None:
             f"{view.dtype}{list(view.shape)} with strides {view.strides}; for uneven parts, call allgatherv(x)"
         )
     copy_into(view.reshape(size, source.size)[rank], source.reshape(-1))
+    release(x)
 
 
 def like(values: Array, x: Any) -> Any:

@@ -27,7 +27,7 @@ MIN_PLANS = 4
 PLANNED_RANKS = 1 << 18
 """A plan may have some words for each rank, so a communicator keeps PLANNED_RANKS / size of them, within these limits."""
 
-HEADER, DATA = 1, 2
+HEADER, DATA, PADDED = 1, 2, 3
 """The phases."""
 
 

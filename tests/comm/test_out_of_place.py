@@ -114,7 +114,7 @@ def check_cases(comm, seeds, lengths, oracle):
     for seed in seeds:
         case = Case(seed, comm.size, lengths)
         expected = oracle(case)
-        for _ in range(2):  # the second call takes the kept plans
+        for _ in range(3):  # padded parts, new plans, and kept plans
             for got, wanted in zip(by_hpcai(comm, case), expected, strict=True):
                 assert_same(got, wanted)
 
@@ -218,6 +218,9 @@ def test_any_strides_and_dtypes_and_an_out_that_overlaps():
         assert comm.alltoall(grid[:2], np.empty((2, 6))).tolist() == [grid[rank].tolist()] * 2
         assert comm.broadcast(grid + rank, 1, out=np.empty((4, 6)))[0, 0] == 1
         assert grid.sum() == 276
+        long = np.frombuffer(np.arange(20_001.0).tobytes())
+        own = long[comm.chunk(long.size)]
+        assert_same(comm.reduce_scatter(long, "mean", out=np.empty_like(own)), own)
 
     threads.run(2, program)
 
@@ -225,7 +228,7 @@ def test_any_strides_and_dtypes_and_an_out_that_overlaps():
 def test_plans_and_descriptions_are_bounded(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     monkeypatch.setattr(plans, "MAX_PLANS", 4)
-    monkeypatch.setattr("hpcai.comm.out_of_place.MAX_DESCRIPTIONS", 3)
+    monkeypatch.setattr("hpcai.comm.rooted_calls.MAX_DESCRIPTIONS", 3)
 
     def program(comm):
         for length in [*range(9), *range(9)]:
@@ -235,6 +238,21 @@ def test_plans_and_descriptions_are_bounded(monkeypatch):
         assert len(comm.plans.descriptions) <= 3
 
     threads.run(2, program)
+
+
+def test_counts_that_change_on_any_rank_need_few_schedules(monkeypatch):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+
+    def program(comm):
+        for step in range(30):
+            lengths = [40, step, 0]
+            x = np.arange(lengths[comm.rank])
+            assert_same(comm.allgatherv(x), np.concatenate([np.arange(length) for length in lengths]))
+            got = comm.alltoallv(x, [0, 0, len(x)])
+            assert got.tolist() == ([*range(40), *range(step)] if comm.rank == 2 else [])
+        assert len(comm.plans) == 4
+
+    threads.run(3, program)
 
 
 ONES = np.ones((2, 3))

@@ -1,0 +1,72 @@
+"""Uneven parts between nodes, padded to a power of two, so that an ordinary collective carries them.
+
+A schedule for exact counts takes longer to make than short parts take to travel. So short parts are padded in a call in which any
+rank's counts have changed. Each count that travels has a *tag* in its high bits, by which all ranks decide alike.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from hpcai.comm import plans
+from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.plans import Plan, PlanningComm
+from hpcai.comm.runner import NOTHING
+from hpcai.core.xp import Array
+
+TAG_SHIFT = 55
+COUNT_MASK = (1 << TAG_SHIFT) - 1
+CHANGED = 1 << 61
+"""A tag has the bits of the rank's largest count, and above them this flag."""
+
+BYTES_PER_NODE = 256 << 10
+MAX_BYTES = 16 << 20
+"""The limits of a padded array. Making a schedule takes time for each node."""
+
+
+def tag(largest_count: int, has_changed: bool) -> int:
+    """Return what a rank adds to its counts."""
+    return largest_count.bit_length() << TAG_SHIFT | (CHANGED if has_changed else 0)
+
+
+def capacity(comm: PlanningComm, tagged: list[int], row_bytes: int) -> int:
+    """Return the rows of a padded part; 0 if the parts travel as they are. tagged: a count from each rank."""
+    if comm.size == 1 or max(tagged) < CHANGED:
+        return 0
+    rows = 1 << (max(count & ~CHANGED for count in tagged) >> TAG_SHIFT)
+    limit = min(MAX_BYTES, BYTES_PER_NODE * len(comm.runner.layout.nodes))
+    return rows if comm.size * rows * row_bytes <= limit else 0
+
+
+def allgather(comm: PlanningComm, opening: Plan, rows: int, source: Array, received: Sequence[int], result: Array) -> None:
+    """Concatenate all ranks' sources in `result`. rows: the capacity."""
+    slots = np.zeros((comm.size, rows, *source.shape[1:]), source.dtype)
+    slots[comm.rank, : len(source)] = source
+    _exchange(comm, opening, "allgather", slots, received, result)
+
+
+def alltoall(
+    comm: PlanningComm, opening: Plan, rows: int, source: Array, sent: Sequence[int], received: Sequence[int], result: Array
+) -> None:
+    """Concatenate all ranks' parts for this rank in `result`. rows: the capacity."""
+    slots = np.zeros((comm.size, rows, *source.shape[1:]), source.dtype)
+    start = 0
+    for rank, count in enumerate(sent):
+        slots[rank, :count] = source[start : start + count]
+        start += count
+    _exchange(comm, opening, "alltoall", slots, received, result)
+
+
+def _exchange(comm: PlanningComm, opening: Plan, kind: str, slots: Array, received: Sequence[int], result: Array) -> None:
+    key = ("padded", opening.digest, slots.shape[1])
+    if (plan := comm.plans.get(key)) is None:
+        build = plans.in_place(Call(kind, math.prod(slots.shape), slots.itemsize))
+        plan = comm.plans.keep(key, plans.make(comm, opening.signature, plans.PADDED, build))
+    plans.run(comm, plan, slots, NOTHING)
+    start = 0
+    for rank, count in enumerate(received):
+        result[start : start + count] = slots[rank, :count]
+        start += count

@@ -1,0 +1,257 @@
+"""allgatherv and alltoallv. The counts travel first, in a *header*; then the data moves on the node, padded, or by a plan."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Hashable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.comm import checks, padded, plans
+from hpcai.comm.algorithms import uneven
+from hpcai.comm.algorithms.hierarchical import Place, short_offer_bytes
+from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Call, Check, OnNode, Schedule, Span
+from hpcai.comm.out_of_place import as_returned, check, refuse, result_for, source_of
+from hpcai.comm.plans import DATA, HEADER, Plan, PlanningComm, Signature
+from hpcai.comm.runner import NOTHING, Runner
+from hpcai.comm.transport.shared_memory.node import DONE
+from hpcai.core.text import counted
+from hpcai.core.xp import Array
+
+COUNT_BYTES = 8
+
+
+class Lengths(NamedTuple):
+    """The parts that a rank gets: for each rank of its node the rows before the part, in it, and in that rank's whole source.
+
+    They are views of the array in which the counts travel. short_bytes: see `hierarchical.short_offer_bytes`.
+    """
+
+    offsets: Array
+    counts: Array
+    totals: Array
+    row_bytes: int
+    short_bytes: int
+
+
+class Received(NamedTuple):
+    """The details of a plan for uneven parts: the shape of the result, and its rows from each rank."""
+
+    shape: tuple[int, ...]
+    counts: Array
+
+
+class LengthsHeader:
+    """The array in which the counts of an all-gather travel. previous: this rank's count in the last call."""
+
+    def __init__(self, size: int, row_bytes: int):
+        self.array = np.zeros(size, np.int64)
+        self.on_node = Lengths(np.zeros_like(self.array), self.array, self.array, row_bytes, short_offer_bytes(1))
+        self.previous = -1
+
+
+def allgatherv(comm: PlanningComm, x: Any, out: Any, return_counts: bool) -> Any:
+    """As Communicator.allgatherv."""
+    source = source_of(comm, "allgatherv", x)
+    key = ("allgatherv", source.shape[1:], source.ndim, source.dtype, comm.guard.thread)
+    opening = comm.plans.get(key) or comm.plans.keep(key, _plan_lengths(comm, source))
+    header = opening.details
+    rows = len(source)
+    comm._calls += 1
+    if comm._memory is not None:
+        header.array[comm.rank] = rows
+        plans.run(comm, opening, header.array, NOTHING, source)
+        result = _concatenate_on_node(comm, opening, header.on_node, source, out)
+        counts = header.array
+    else:
+        header.array[comm.rank] = rows if rows == header.previous else rows + padded.tag(rows, has_changed=True)
+        header.previous = rows
+        plans.run(comm, opening, header.array, NOTHING, source)
+        result, counts = _allgather_between_nodes(comm, key, opening, source, out)
+    returned = as_returned(result, x, out)
+    return (returned, np.array(counts, np.int64)) if return_counts else returned
+
+
+def _plan_lengths(comm: PlanningComm, source: Array) -> Plan:
+    """Its details are the `LengthsHeader`."""
+    signature = _uneven_signature(comm, "allgatherv", source)
+    build = plans.in_place(Call("allgather", comm.size, COUNT_BYTES))
+    return plans.make(comm, signature, HEADER, build, LengthsHeader(comm.size, _row_bytes(source)))
+
+
+def _allgather_between_nodes(comm: PlanningComm, key: Hashable, opening: Plan, source: Array, out: Any) -> tuple[Array, Any]:
+    """Move the data, and return the result and its counts."""
+    header = opening.details
+    with_counts = (key, header.array.tobytes())
+    if (plan := comm.plans.get(with_counts)) is None:
+        tagged = header.array.tolist()
+        counts = [count & padded.COUNT_MASK for count in tagged]
+        shape = _joined_shape(opening, counts)
+        row_bytes = header.on_node.row_bytes
+        summary = padded.tag(max(counts), has_changed=max(tagged) >= padded.CHANGED)
+        if rows := padded.capacity(comm, [summary], row_bytes):
+            result = result_for(comm, "allgatherv", shape, source, out)
+            padded.allgather(comm, opening, rows, source, counts, result)
+            return result, counts
+        received = Received(shape, np.array(counts, np.int64))
+        build = plans.by(uneven.allgatherv, received.counts * row_bytes)
+        plan = comm.plans.keep(with_counts, plans.make(comm, opening.signature, DATA, build, received))
+    result = result_for(comm, "allgatherv", plan.details.shape, source, out)
+    plans.run(comm, plan, result, source, source)
+    return result, plan.details.counts
+
+
+class CountsHeader:
+    """The array in which the counts of an all-to-all travel: first a count for each rank, then a row for each rank of the node.
+
+    A row has the offsets and the counts of the parts for the ranks which that rank serves (see algorithms/uneven.py), and the
+    length of the whole source. On one node only the rows are exchanged.
+
+    sent: this rank's counts.
+    received: the view with the rows that each rank has for this rank; between nodes with tags (see padded.py).
+    on_node: the views for a communicator on one node.
+    """
+
+    def __init__(self, place: Place, row_bytes: int):
+        size = place.layout.size
+        served = uneven.served_ranks(place.layout, place.local_size) % (size + 1)  # NOBODY gets an empty part after the last
+        self._place = place
+        self._columns = served.shape[1]
+        total = np.full((place.local_size, 1), size)
+        rows = np.hstack([served, size + 1 + served, total])
+        self._order = np.concatenate([size + 1 + np.arange(size), rows.reshape(-1)])  # of the bounds, followed by the counts
+        self.array = np.zeros(len(self._order), np.int64)
+        self._rows = self.array[size:].reshape(rows.shape)
+        self._written = self.array
+        self._arguments: tuple[Any, ...] = ()
+        self.sent: Sequence[int] = ()
+        self.on_node = Lengths(self._rows[:, 0], self._rows[:, 1], self._rows[:, -1], row_bytes, short_offer_bytes(size))
+        self.received = self.on_node.counts if len(place.layout.nodes) == 1 else self.array[:size]
+
+    def schedule(self, runner: Runner) -> Schedule:
+        """Return the schedule that exchanges it."""
+        layout = self._place.layout
+        rows = Span(ARRAY, layout.size * COUNT_BYTES, self.array.nbytes)
+        on_node = OnNode("alltoall", rows, COUNT_BYTES, self._place.local_size, 0)
+        if len(layout.nodes) == 1:
+            return Schedule([on_node, Check()], DIGEST.stop, widens=False)
+        between = plans.in_place(Call("alltoall", layout.size, COUNT_BYTES))(runner)
+        return between._replace(steps=[*between.steps, on_node]) if self._place.local_size > 1 else between
+
+    def write(self, counts: Any, rows: int) -> None:
+        """Write this rank's counts for a source of so many rows. Raises: TypeError, ValueError."""
+        listed = counts.tolist() if hasattr(counts, "tolist") else counts
+        if not isinstance(listed, (list, tuple, range)):
+            raise TypeError(f"alltoallv expected a sequence of integers as counts, got {type(counts).__name__}")
+        arguments = (rows, *listed)
+        if arguments == self._arguments:
+            self.array[...] = self._written
+            return
+        layout = self._place.layout
+        self.sent = sent = _checked_counts(listed, rows, layout.size)
+        self._arguments = arguments
+        self._written = np.array((0, *itertools.accumulate(sent), *sent, 0), np.int64)[self._order]
+        if len(layout.nodes) == 1:
+            self.array[...] = self._written
+            return
+        self._written[: layout.size] += padded.tag(max(sent), has_changed=False)
+        self.array[...] = self._written
+        self.array[: layout.size] += padded.CHANGED
+
+    def read(self) -> uneven.Counts:
+        """Return what has arrived."""
+        row_bytes = self.on_node.row_bytes
+        in_bytes = self._rows * row_bytes
+        offsets = in_bytes[:, : self._columns]
+        lengths = in_bytes[:, self._columns : -1]
+        return uneven.Counts((self.received & padded.COUNT_MASK) * row_bytes, offsets, lengths, max(in_bytes[:, -1].tolist()))
+
+
+def _checked_counts(counts: Sequence[Any], rows: int, size: int) -> Sequence[int]:
+    """Return the counts as Python's integers. Raises: ValueError."""
+    if len(counts) != size:
+        raise ValueError(f"alltoallv expected a count for each of {counted(size, 'rank')}, got {len(counts)}")
+    if set(map(type, counts)) != {int} or min(counts) < 0:
+        for count in counts:
+            if not checks.is_integer(count) or count < 0:
+                raise ValueError(f"alltoallv expected counts that are integers from 0, got {count!r}")
+        counts = list(map(int, counts))
+    if sum(counts) != rows:
+        raise ValueError(f"alltoallv expected counts that sum to len(x) = {rows}, got {sum(counts)}; they count rows")
+    return counts
+
+
+def alltoallv(comm: PlanningComm, x: Any, counts: Any, out: Any, return_counts: bool) -> Any:
+    """As Communicator.alltoallv."""
+    source = source_of(comm, "alltoallv", x)
+    key = ("alltoallv", source.shape[1:], source.ndim, source.dtype, comm.guard.thread)
+    opening = comm.plans.get(key) or comm.plans.keep(key, _plan_counts(comm, source))
+    header = opening.details
+    try:
+        header.write(counts, len(source))
+    except (TypeError, ValueError) as problem:
+        refuse(comm, "alltoallv", problem)
+    comm._calls += 1
+    plans.run(comm, opening, header.array, NOTHING, source)
+    if comm._memory is not None:
+        result = _concatenate_on_node(comm, opening, header.on_node, source, out)
+        received = header.received
+    else:
+        result, received = _alltoall_between_nodes(comm, key, opening, source, out)
+    returned = as_returned(result, x, out)
+    return (returned, np.array(received, np.int64)) if return_counts else returned
+
+
+def _plan_counts(comm: PlanningComm, source: Array) -> Plan:
+    """Its details are the `CountsHeader`."""
+    signature = _uneven_signature(comm, "alltoallv", source)
+    header = CountsHeader(Place(comm.layout if comm.size == 1 else comm.runner.layout, comm.rank), _row_bytes(source))
+    return plans.make(comm, signature, HEADER, header.schedule, header)
+
+
+def _alltoall_between_nodes(comm: PlanningComm, key: Hashable, opening: Plan, source: Array, out: Any) -> tuple[Array, Any]:
+    """Move the data, and return the result and its counts."""
+    header = opening.details
+    with_counts = (key, header.array.tobytes())
+    if (plan := comm.plans.get(with_counts)) is None:
+        tagged = header.received.tolist()
+        counts = [count & padded.COUNT_MASK for count in tagged]
+        shape = _joined_shape(opening, counts)
+        if rows := padded.capacity(comm, tagged, header.on_node.row_bytes):
+            result = result_for(comm, "alltoallv", shape, source, out)
+            padded.alltoall(comm, opening, rows, source, header.sent, counts, result)
+            return result, counts
+        received = Received(shape, np.array(counts, np.int64))
+        build = plans.by(uneven.alltoallv, source.nbytes, header.read())
+        plan = comm.plans.keep(with_counts, plans.make(comm, opening.signature, DATA, build, received))
+    result = result_for(comm, "alltoallv", plan.details.shape, source, out)
+    plans.run(comm, plan, result, source, source)
+    return result, plan.details.counts
+
+
+def _concatenate_on_node(comm: PlanningComm, opening: Plan, lengths: Lengths, source: Array, out: Any) -> Array:
+    """Move the data among ranks that share memory. The kernels read the counts, so new counts need no new plan."""
+    assert comm._memory is not None
+    kind = opening.signature.kind
+    result = result_for(comm, kind, _joined_shape(opening, lengths.counts.tolist()), source, out)
+    status = comm._memory.native.concatenate(result, source, *lengths, opening.digest ^ DATA)
+    if status != DONE:
+        comm._handle_failure(status, kind, source, "", 0, "auto", None)
+    return result
+
+
+def _uneven_signature(comm: PlanningComm, kind: str, source: Array) -> Signature:
+    check(comm, kind, checks.type_problem(kind, source))
+    if source.ndim == 0:
+        refuse(comm, kind, ValueError(f"{kind} expected an array with a first axis, got shape (); pass x[None]"))
+    return Signature(kind, source.shape[1:], source.dtype)
+
+
+def _row_bytes(source: Array) -> int:
+    return math.prod(source.shape[1:]) * source.itemsize
+
+
+def _joined_shape(opening: Plan, counts: list[int]) -> tuple[int, ...]:
+    return (sum(counts), *(opening.signature.shape or ()))
