@@ -8,11 +8,13 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from hpcai.comm import votes
 from hpcai.core import log
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 T = TypeVar("T")
 
@@ -45,6 +47,8 @@ def wait(comm: votes.Voters, is_done: Callable[[float], bool], late: str = "") -
 
 def run(comm: votes.Voters, work: Callable[[], T] | None) -> Future[T]:
     """Run this rank's work, if it has any, and return its outcome when all ranks are done. Collective."""
+    from concurrent.futures import Future  # it imports logging, which a rank's start does not need
+
     outcome = Future[T]()
     done = threading.Event()
 
