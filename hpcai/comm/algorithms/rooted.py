@@ -42,7 +42,7 @@ RAIL_BYTES = 4 << 10
 """A reduction has so few rails that each has at least so many bytes."""
 
 
-class Route(NamedTuple):
+class LeaderRoute(NamedTuple):
     """A leader's place in a gather or a scatter.
 
     parent: the leader towards the root; None for the root.
@@ -55,7 +55,7 @@ class Route(NamedTuple):
     children: list[range]
 
 
-class Table:
+class NodeTable:
     """The ranks' parts, node by node. If ranks fill the nodes in blocks, that is their order in the root's array."""
 
     def __init__(self, layout: NodeLayout, part_bytes: int):
@@ -71,18 +71,18 @@ class Table:
         """Return the bytes of these nodes in a span that begins with `first_node`."""
         return held.at(self.nbytes(range(first_node, nodes.start)), self.nbytes(nodes))
 
-    def route(self, node: int, root: int) -> Route:
+    def route(self, node: int, root: int) -> LeaderRoute:
         """Return the route of a node's leader."""
         everything = range(len(self.layout.nodes))
         root_node = self.layout.node_of(root)
         groups = list(self._groups(everything, root_node))
         if node == root_node:
-            return Route(None, everything, groups)
+            return LeaderRoute(None, everything, groups)
         group = next(group for group in groups if node in group)
         parent, children = tree.relatives(node - group.start, len(group))
         subtrees = [group[child : 2 * child - (node - group.start)] for child in children]
         stop = subtrees[-1].stop if subtrees else node + 1
-        return Route(root if parent is None else self.layout.nodes[group[parent]][0], range(node, stop), subtrees)
+        return LeaderRoute(root if parent is None else self.layout.nodes[group[parent]][0], range(node, stop), subtrees)
 
     def _groups(self, nodes: range, root_node: int) -> Iterator[range]:
         if root_node not in nodes and (len(nodes) == 1 or self.nbytes(nodes) <= GROUP_BYTES):
@@ -109,7 +109,7 @@ class Table:
 def gather(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, root: int) -> None:
     """Copy every rank's part to the root's array, in the order of the ranks."""
     place = Place(layout, rank)
-    table = Table(layout, part_bytes)
+    table = NodeTable(layout, part_bytes)
     part = Span(SOURCE, 0, part_bytes)
     with opening.compared(builder, place):
         if rank == root:
@@ -120,7 +120,7 @@ def gather(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, roo
             _gather_on_other_node(builder, place, table, root)
 
 
-def _gather_on_root(builder: Builder, place: Place, table: Table) -> None:
+def _gather_on_root(builder: Builder, place: Place, table: NodeTable) -> None:
     layout = place.layout
     part = Span(SOURCE, 0, table.part_bytes)
     whole = Span(ARRAY, 0, layout.size * part.nbytes)
@@ -131,7 +131,7 @@ def _gather_on_root(builder: Builder, place: Place, table: Table) -> None:
     table.sort(builder, whole, held, place.node, unpacks=True)
 
 
-def _gather_on_other_node(builder: Builder, place: Place, table: Table, root: int) -> None:
+def _gather_on_other_node(builder: Builder, place: Place, table: NodeTable, root: int) -> None:
     part = Span(SOURCE, 0, table.part_bytes)
     route = table.route(place.node, root)
     assert route.parent is not None
@@ -152,7 +152,7 @@ def _gather_on_other_node(builder: Builder, place: Place, table: Table, root: in
             builder.send(route.parent, held)
 
 
-def _receive_from_children(builder: Builder, table: Table, route: Route, held: Span) -> None:
+def _receive_from_children(builder: Builder, table: NodeTable, route: LeaderRoute, held: Span) -> None:
     for nodes in route.children:
         for window in _windows(table.within(held, route.nodes.start, nodes)):
             builder.receive(table.layout.nodes[nodes.start][0], window)
@@ -161,7 +161,7 @@ def _receive_from_children(builder: Builder, table: Table, route: Route, held: S
 def scatter(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, root: int) -> None:
     """Copy part r of the root's source to rank r."""
     place = Place(layout, rank)
-    table = Table(layout, part_bytes)
+    table = NodeTable(layout, part_bytes)
     root_node, local_root = layout.locate(root)
     whole = Span(SOURCE, 0, layout.size * part_bytes)
     with opening.compared(builder, place):
@@ -178,7 +178,7 @@ def scatter(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, ro
         place.fetch(builder, offer if rank == root else offer.at(0, 0), own, offer.nbytes)
 
 
-def _scatter_on_other_node(builder: Builder, place: Place, table: Table, root: int) -> None:
+def _scatter_on_other_node(builder: Builder, place: Place, table: NodeTable, root: int) -> None:
     part = Span(ARRAY, 0, table.part_bytes)
     route = table.route(place.node, root)
     assert route.parent is not None
@@ -199,7 +199,7 @@ def _scatter_on_other_node(builder: Builder, place: Place, table: Table, root: i
         place.fetch(builder, held.at(0, offer_bytes if is_leader else 0), own, offer_bytes)
 
 
-def _send_to_children(builder: Builder, table: Table, route: Route, held: Span) -> None:
+def _send_to_children(builder: Builder, table: NodeTable, route: LeaderRoute, held: Span) -> None:
     for nodes in reversed(route.children):
         for window in _windows(table.within(held, route.nodes.start, nodes)):
             builder.send(table.layout.nodes[nodes.start][0], window)
