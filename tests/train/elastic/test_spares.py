@@ -21,7 +21,7 @@ from hpcai.train.options.parser import parse
 from tests.train.planned import new_replica
 chosen = parse(["--hidden", "24", "--batch", "64", "--elastic", "shrink", "--strategy", sys.argv[1]])
 dataset = planned.load_local(chosen)
-spares.warm_up(planned.plan_of(chosen, dataset), dataset)
+spares.warm_up(planned.plan_of(chosen, dataset, ranks=2), dataset)
 before = set(sys.modules)
 epoch.evaluate(new_replica(parse(["--hidden", "24"]), dataset, threads.alone()), dataset)
 sys.exit(f"loaded: {new}" if (new := sorted(set(sys.modules) - before)) else 0)
