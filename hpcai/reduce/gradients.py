@@ -10,6 +10,7 @@ import numpy as np
 
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.transport.mpi import handles
 from hpcai.compress.codec import Codec
 from hpcai.core import arena
 from hpcai.core.text import counted, short_repr
@@ -45,7 +46,7 @@ class _AgreedGradients(NamedTuple):
 class GradientReducer:
     """Averages gradients over the ranks, in few collectives, and keeps what compression leaves out for the next step.
 
-    Args:   comm: the ranks; default: `hpcai.init()`.
+    Args:   comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
             compress: a name that --compress accepts, such as "int8" or "powersgd:4", or a `Codec`. Codecs work in f32.
             min_elements: a bucket with fewer elements is not compressed.
             warmup_steps: the number of first calls that are not compressed.
@@ -64,7 +65,7 @@ class GradientReducer:
 
     def __init__(
         self,
-        comm: Communicator | None = None,
+        comm: Any = None,
         compress: str | Codec = "none",
         *,
         min_elements: int = MIN_ELEMENTS,
@@ -72,16 +73,15 @@ class GradientReducer:
         bucket_bytes: int = BUCKET_BYTES,
         seed: int = 0,
     ):
-        if comm is not None and not isinstance(comm, Communicator):
+        if comm is not None and not isinstance(comm, Communicator) and not handles.is_communicator(comm):
             raise UsageError(
-                f"comm: expected a communicator of hpcai, got {type(comm).__name__}; "
-                'pass hpcai.init(comm) for one of mpi4py, and a codec as compress="int8"'
+                f'comm: expected a communicator of hpcai or mpi4py, got {type(comm).__name__}; pass a codec as compress="int8"'
             )
         counts = _checked_counts(min_elements=min_elements, warmup_steps=warmup_steps, bucket_bytes=bucket_bytes, seed=seed)
         _check_codec(compress, counts["seed"])
         if compress == "reproducible":  # an all-reduce of floats would depend on the topology
             counts |= {"min_elements": 0, "warmup_steps": 0}
-        self.comm = job.init() if comm is None else comm
+        self.comm = job.default(comm)
         self.compress = compress
         self._settings: dict[str, Any] = {"compress": compress if isinstance(compress, str) else compress.name, **counts}
         self._gradients: _AgreedGradients | None = None

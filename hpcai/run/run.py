@@ -6,11 +6,12 @@ import contextlib
 import math
 import os
 import re
+import sys
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from time import monotonic, perf_counter, time
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any, TypeVar
 
 from hpcai.checkpoint.format import CheckpointReader
@@ -24,7 +25,7 @@ from hpcai.core.text import name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
 from hpcai.monitor import Sink
-from hpcai.run import exchange, recovery, settings, signals, step_log
+from hpcai.run import call_site, exchange, recovery, settings, signals, step_log
 from hpcai.run.events import Events
 from hpcai.run.exchange import StepExchange, StepOutcome
 from hpcai.run.folder import leave_branch
@@ -121,6 +122,7 @@ class Run:
         self.options: dict[str, Any] = {}
         self.new_line: Callable[[int], ProgressLine] = partial(ProgressLine, None, 0, unit="steps")
         self._tracked = TrackedState(self.comm, self.resume)
+        self._unread: set[str] = set()
         self.state: RunState = self._tracked
 
         self._exchange = StepExchange(self.votes)
@@ -187,15 +189,18 @@ class Run:
         """
         tracked = self._tracked
         if self._log is not None and state and state.keys() <= tracked.values.keys():
+            if self._unread:
+                self._require_read(state)
             for name, value in state.items():
                 tracked.replace(name, value)
         else:
-            self._track_before_steps(state)
-        values = tuple(tracked.values[name] for name in state)
-        return values[0] if len(values) == 1 else values
+            self._track_before_steps(state, sys._getframe(1))
+        values = [tracked.values[name] for name in state]
+        return values[0] if len(values) == 1 else tuple(values)
 
     def __getitem__(self, name: str) -> Any:
         """Return the present value of a tracked name. Raises: KeyError."""
+        self._unread.discard(name)
         return self._tracked.values[name]
 
     def steps(self, total: int | None = None) -> Iterator[int]:
@@ -408,7 +413,7 @@ class Run:
         """Raise UsageError unless all ranks make this call, with these values. Collective."""
         self.comm.require_same("all ranks must use a run in the same way", **{"the run's next call": call}, **values)
 
-    def _track_before_steps(self, state: dict[str, Any]) -> None:
+    def _track_before_steps(self, state: dict[str, Any], caller: FrameType) -> None:
         tracked = self._tracked
         new = {name: value for name, value in state.items() if name not in tracked.values}
         with self._errors_of_all_ranks():
@@ -422,9 +427,20 @@ class Run:
                 )
             if new:
                 self._meet(f"track({', '.join(sorted(new))})")
-                tracked.add(new)
+                replaced = tracked.add(new)
+                if replaced and call_site.discards_result(caller):
+                    self._unread |= replaced
             for name in state.keys() - new.keys():
                 tracked.replace(name, state[name])
+
+    def _require_read(self, state: dict[str, Any]) -> None:
+        """Raise UsageError if a new value replaces a restored one that the program has never taken: it has begun anew."""
+        with self._errors_of_all_ranks():
+            if name := min(self._unread & state.keys(), default=""):
+                raise UsageError(
+                    f"{name} cannot be restored in place, and the program did not take its restored value; "
+                    f"before the steps, write {name} = run.track({name}={name})"
+                )
 
     def _begin_steps(self, call: str, total: int | None) -> None:
         """Check the call and the state, and open the run's files. Collective."""

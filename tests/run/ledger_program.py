@@ -65,17 +65,22 @@ def main(folder, total, *strikes):
     TrackedState.recover = lambda *arguments: strike("recovery", 0) or recover(*arguments)
 
     with hpcai.Run(folder, checkpoint_steps=4) as run:
-        state = run.track(state=new_state(int(total)))
+        reducer = hpcai.GradientReducer(compress="int8", min_elements=0)
+        state, calls, _ = run.track(state=new_state(int(total)), calls=hpcai.per_rank(np.zeros(1), "max"), reducer=reducer)
 
         def step_function(step, comm):
             strike("before", step)
             time.sleep(pause_s)
             make_step(state, step, comm, lambda: strike("after", step))
+            calls[:] += 1
+            mean = reducer.mean(np.linspace(0, 1, 300, dtype=np.float32) * (comm.rank + 1))
+            assert abs(mean[-1] - (comm.size + 1) / 2) < 0.1
             run.log(ranks=comm.size, chain=state["chain"])
 
         run.repeat(step_function, int(total))
         strike("end", 0)
     assert outcome(state) == undisturbed(int(total))
+    assert calls[0] == int(total)
     if run.comm.rank == 0:
         print(f"right on {run.comm.size}")
 

@@ -165,6 +165,23 @@ def test_repeat_calls_the_function_with_the_communicator(tmp_path):
     assert threads.run(2, program) == [12.0, 12.0]
 
 
+def test_a_restored_value_that_the_program_does_not_take_is_an_error(tmp_path):
+    def program(comm, steps):
+        with hpcai.Run(tmp_path, comm) as run:
+            total = 0.5
+            run.track(total=total)
+            for _ in run.steps(steps):
+                total += 1
+                run.track(total=total)
+
+    threads.run(2, lambda comm: program(comm, 3))
+    assert "write total = run.track(total=total)" in str(errors_of(2, lambda comm: program(comm, 6)))
+    with hpcai.Run(tmp_path, threads.alone()) as run:
+        run.track(total=0.5)
+        run.repeat(lambda step, comm: run.track(total=run["total"] + 1), 6)
+        assert run["total"] == 6.5
+
+
 def test_logged_values_are_means_over_the_ranks_that_log_them(tmp_path):
     def program(comm):
         with hpcai.Run(tmp_path, comm) as run:

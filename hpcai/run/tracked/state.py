@@ -57,8 +57,11 @@ class TrackedState:
         self._first_step: int | None = None
         self._first_digests: dict[str, str] = {}
 
-    def add(self, values: dict[str, Any]) -> None:
-        """Track new names, and restore them from the checkpoint that the run resumes. Collective. Raises: on all ranks."""
+    def add(self, values: dict[str, Any]) -> set[str]:
+        """Track new names, and restore them from the checkpoint that the run resumes. Collective. Raises: on all ranks.
+
+        Returns: the names whose restored value is another object than the given one.
+        """
         ranks = self._ranks
         given = {name: _declared(values[name]) for name in sorted(values)}
         declarations = {name: declared.declaration for name, declared in given.items()}
@@ -81,6 +84,7 @@ class TrackedState:
         restored = ranks.comm.on_all(lambda: {name: _applied(name, restoration) for name, restoration in restorations.items()})
         self.values.update({name: declared.value for name, declared in given.items()} | restored)
         self._declarations.update(declarations)
+        return {name for name, value in restored.items() if value is not given[name].value}
 
     def replace(self, name: str, value: Any) -> None:
         """Give a tracked name its new value. Not collective; loops call it in every step."""
