@@ -255,6 +255,19 @@ def test_counts_that_change_on_any_rank_need_few_schedules(monkeypatch):
     threads.run(3, program)
 
 
+def test_ranks_that_a_leader_releases():
+    """Above 32 ranks on a node, only a leader compares the calls."""
+
+    def program(comm):
+        if comm.shares_memory:
+            comm._memory.native.leader = 0
+        check_cases(comm, range(4), [30, 30_000], functools.partial(by_numpy, comm.rank))
+        with pytest.raises(RankMismatch):
+            comm.gather(ONES) if comm.rank == 1 else comm.allreduce(np.ones(3))
+
+    threads.run(3, program)
+
+
 ONES = np.ones((2, 3))
 DIFFERENT = {
     "roots": lambda comm: comm.gather(ONES, comm.rank),
