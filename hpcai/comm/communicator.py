@@ -478,6 +478,12 @@ class Communicator:
         return chunk
 
     def _reduce_scatter_to_out(self, out: T, x: Any, op: Any, algorithm: str) -> T:
+        target: Any = out
+        if type(x) is type(target) is np.ndarray and x.ndim == 1 and x.nbytes < COPIED_BYTES and target.flags.writeable:
+            own = _own_chunk(x.size, self.size, self.rank)
+            if target.shape == (own.stop - own.start,) and target.dtype == x.dtype:
+                target[...] = self._collective("reduce_scatter", x.copy(), op, 0, algorithm)[own]
+                return out
         try:
             source = operands.readable("reduce_scatter", x)
             shape = operands.chunk_shape(out, source, _own_chunk(source.size, self.size, self.rank))
@@ -485,7 +491,7 @@ class Communicator:
             self._refuse("reduce_scatter", problem)
         is_plain = algorithm == "auto" and type(op) is str and op in ("sum", "mean") and source.dtype in FOLD_CODES
         if is_plain and operands.is_plain_pair(out, source):
-            self._reduce_scatter_into(cast(Array, out), source, op)
+            self._reduce_scatter_into(target, source, op)
             return out
         copy = source.copy()
         operands.release(x)

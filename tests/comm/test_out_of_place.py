@@ -218,9 +218,10 @@ def test_any_strides_and_dtypes_and_an_out_that_overlaps():
         assert comm.alltoall(grid[:2], np.empty((2, 6))).tolist() == [grid[rank].tolist()] * 2
         assert comm.broadcast(grid + rank, 1, out=np.empty((4, 6)))[0, 0] == 1
         assert grid.sum() == 276
-        long = np.frombuffer(np.arange(20_001.0).tobytes())
-        own = long[comm.chunk(long.size)]
-        assert_same(comm.reduce_scatter(long, "mean", out=np.empty_like(own)), own)
+        for length in (5, 20_001):
+            fixed = np.frombuffer(np.arange(float(length)).tobytes())
+            own = fixed[comm.chunk(length)]
+            assert_same(comm.reduce_scatter(fixed, out=np.empty_like(own)), 2 * own)
 
     threads.run(2, program)
 
