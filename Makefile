@@ -35,7 +35,7 @@ STARTING := tests/train/elastic/test_recover.py tests/train/test_script.py tests
     tests/run/test_histories.py tests/coupling/test_jobs.py tests/rl/test_recovery.py tests/recommend/test_command.py tests/data/test_spoken_digits.py \
     tests/data/loading/test_kills.py tests/train/elastic/test_private.py tests/train/elastic/test_corruption.py tests/serve/test_chat.py \
     tests/comm/watchdog/test_stall.py tests/submit/test_slurm.py tests/comm/test_two_hosts.py tests/doctor/test_doctor.py \
-    tests/train/checkpoints/test_lock.py tests/comm/test_misuse.py tests/comm/test_circle.py tests/comm/test_killed.py \
+    tests/run/test_lock.py tests/comm/test_misuse.py tests/comm/test_circle.py tests/comm/test_killed.py \
     tests/test_start.py tests/stage/test_slurm.py tests/submit/test_pbs.py tests/comm/watchdog/test_frozen_host.py \
     tests/predict/test_command.py tests/serve/test_server.py tests/serve/test_inference.py tests/torch/test_start.py \
     tests/torch/test_suite.py tests/monitor/test_servers.py tests/monitor/test_command.py tests/shrink/test_command.py \

@@ -16,10 +16,9 @@ FILES = {
         "hpcai/checkpoint/*.py",
         "hpcai/train/state/arrays.py",
         "hpcai/train/state/snapshot.py",
-        *(
-            f"hpcai/train/{name}.py"
-            for name in ("history", "signals", "checkpoints/lock", "checkpoints/resume", "checkpoints/saving")
-        ),
+        "hpcai/train/history.py",
+        "hpcai/train/checkpoints/resume.py",
+        *(f"hpcai/run/{name}.py" for name in ("signals", "lock", "folder", "saving")),
     ],
     "recovery": [
         "hpcai/comm/rank_failure.py",
