@@ -19,6 +19,8 @@ MPI4PY_NAMES = {
     "bcast": "comm.broadcast_object(value, root)",
     "Gather": "comm.gather(x, root), which returns the result on the root",
     "Gatherv": "comm.alltoallv(x, counts) with counts[root] = len(x) and 0 elsewhere, or comm.allgatherv(x)",
+    "gatherv": "comm.allgatherv(x) for arrays, or comm.gather_object(value, root)",
+    "scatterv": "comm.alltoallv(x, counts), with x[:0] and counts of 0 on the other ranks",
     "Scatter": "comm.scatter(x, root), with x = None on the other ranks",
     "Scatterv": "comm.alltoallv(x, counts), with x[:0] and counts of 0 on the other ranks",
     "Allgather": "comm.allgather(send, out=recv)",

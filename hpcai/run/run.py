@@ -133,10 +133,11 @@ class Run:
         self._loop: Generator[int, None, None] | None = None
         self._stack: contextlib.ExitStack | None = None
         self._checkpoint_at = math.inf
+        self._total: int | None = None
+        self._first_step = -1
         self._reported_step = 0
         self._was_entered = False
         self._has_resumed = False
-        self._has_made_steps = False
         self._is_advanced = True
         self._is_concluded = False
 
@@ -454,13 +455,19 @@ class Run:
                 f"{call} expected the steps before to have ended, got a call within a step, or after a break from step "
                 f"{self.step:,}; run.request_stop() ends a loop early"
             )
+        if total is not None and self._total is not None and total <= min(self._total, self.step):
+            raise UsageError(
+                f"{call} expected the steps of the whole run, more than the {self._total:,} of the call before, got {total:,}; "
+                "for epochs write run.steps((epoch + 1) * steps_per_epoch)"
+            )
+        self._total = total
         self.new_line = partial(ProgressLine, total, 0, unit="steps")
         self._is_concluded = False
         self._outcome = None
         self._recovery = None
         if self._log is None and self.state is self._tracked:
             self._tracked.seal()
-        makes_first_step = not self._has_made_steps and (total is None or self.step < total)
+        makes_first_step = self._first_step < 0 and (total is None or self.step < total)
         if makes_first_step:
             self.prepare_checkpoints(1)
         if self._log is None:
@@ -469,7 +476,7 @@ class Run:
         elif self.events.line is not None:
             self.events.line.steps = total
         if makes_first_step:
-            self._has_made_steps = True
+            self._first_step = self.step
             self.leave_branch()
             self._schedule_checkpoint()
 
@@ -508,6 +515,8 @@ class Run:
         sums = self._outcome.sums
         every = self.settings.checkpoint_steps
         is_due = bool(sums[exchange.CHECKPOINT]) or (every is not None and self.step % every == 0)
+        if self.step == self._first_step + 1 and self.saver is not None and self.state is self._tracked:
+            self._tracked.require_savable()  # now, and not minutes later
         self.process_votes()
         self.conclude_step(is_due, self.step >= total or bool(sums[exchange.STOP]))
 

@@ -155,6 +155,42 @@ def test_steps_may_be_taken_in_parts(tmp_path):
     assert threads.run(1, lambda comm: program(comm, 3)) == [[[step // 3, step] for step in range(9)]]
 
 
+def test_epochs_that_each_count_from_0_are_refused(tmp_path):
+    def program(comm):
+        with hpcai.Run(tmp_path, comm) as run:
+            for _ in range(3):
+                list(run.steps(5))
+
+    for _ in ("fresh", "resumed"):
+        assert "more than the 5 of the call before, got 5" in str(errors_of(2, program))
+
+
+def test_state_that_drifts_apart_is_refused_after_the_first_step(tmp_path):
+    made = []
+
+    def program(comm):
+        with hpcai.Run(tmp_path, comm) as run:
+            statistics = run.track(statistics=np.zeros(2))
+            for step in run.steps(100):
+                statistics += comm.rank
+                made.append(step)
+
+    assert str(errors_of(2, program)).startswith("statistics: expected the same")
+    assert made == [0, 0]
+
+
+def test_a_module_to_be_averaged_must_begin_alike(tmp_path):
+    torch = pytest.importorskip("torch")
+
+    def program(comm):
+        model = torch.nn.BatchNorm1d(2)
+        model.bias.data += comm.rank
+        with hpcai.Run(tmp_path, comm) as run:
+            run.track(model=hpcai.per_rank(model, merge="mean"))
+
+    assert str(errors_of(2, program)).startswith("model.bias: expected the same")
+
+
 def test_repeat_calls_the_function_with_the_communicator(tmp_path):
     def program(comm):
         with hpcai.Run(tmp_path, comm) as run:

@@ -63,7 +63,7 @@ def test_a_rank_that_is_not_the_first_of_its_node_sends_nothing_in_a_short_call(
     assert (tiny[0].phases["step"].messages, tiny[255].phases["step"].messages) == (1, 0)
 
 
-@pytest.mark.parametrize("function", ["_lock_folders", "after_step"])
+@pytest.mark.parametrize("function", ["_new_replica", "after_step"])
 def test_a_new_all_gather_of_objects_is_found(function):
     def with_gather(original, *arguments):
         comm = arguments[-1] if isinstance(arguments[-1], Communicator) else arguments[-1].comm

@@ -73,6 +73,7 @@ class TrackedState:
             compared = [name for name in given if not declarations[name].is_own]
             found = {name: digests(trees[name], name, declarations[name].axis) for name in compared}
             self._require_replicated(found, declarations, _AT_TRACK)
+            self._require_same_start(given)
         else:
             restorations = {
                 name: resumption.prepare(name, new.declaration, new.value, trees[name]) for name, new in given.items()
@@ -105,15 +106,16 @@ class TrackedState:
         self._resumption = None
         self._replaced.clear()
 
+    def require_savable(self) -> None:
+        """Raise UsageError, on all ranks, if `capture` would. Collective."""
+        self._checked()
+
     def capture(self, step: int) -> Capture:
         """As RunState.capture."""
         ranks = self._ranks
         names = sorted(self.values)
         declarations = self._declarations
-        trees = ranks.on_all(lambda: {name: self._on_host(name) for name in names})
-        found = {name: digests(trees[name], name, declarations[name].axis) for name in names}
-        compared = [name for name in names if not declarations[name].is_own]
-        self._require_replicated({name: found[name] for name in compared}, declarations, _AT_CHECKPOINT)
+        trees, found = self._checked()
         self._warn_of_stale(step, trees, found)
         layout = StateLayout(ranks)
         for name in names:
@@ -135,6 +137,24 @@ class TrackedState:
         if votes.any_true(comm, not self._first_digests):  # the failure came while the ranks compared them
             self._first_digests = {}
         self.values.update(self._copy.restore(self._ranks))
+
+    def _checked(self) -> tuple[dict[str, StateNode], dict[str, dict[str, str]]]:
+        """Return each name's present value on the host, and its digests, once the replicated ones are found equal. Collective."""
+        names = sorted(self.values)
+        declarations = self._declarations
+        trees = self._ranks.on_all(lambda: {name: self._on_host(name) for name in names})
+        found = {name: digests(trees[name], name, declarations[name].axis) for name in names}
+        compared = [name for name in names if not declarations[name].is_own]
+        self._require_replicated({name: found[name] for name in compared}, declarations, _AT_CHECKPOINT)
+        return trees, found
+
+    def _require_same_start(self, given: dict[str, Declared]) -> None:
+        """Raise UsageError if modules that a resume would average begin with other parameters on other ranks. Collective."""
+        for name, declared in given.items():
+            if declared.declaration.merge == "mean":
+                named = declared.value.named_parameters() if hasattr(declared.value, "named_parameters") else ()
+                parameters = {f"{name}.{key}": parameter for key, parameter in named}
+                self._ranks.comm.require_same("use the same seed on all ranks, or comm.broadcast", **parameters)
 
     def _resumed(self) -> Resumption | None:
         """Return the resume of this run; None if it starts afresh. The first call reads the checkpoint. Collective."""

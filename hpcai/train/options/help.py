@@ -47,7 +47,7 @@ COMMON = {
     },
     "the run": {
         "run_dir": "folder for logs and checkpoints (default: runs/DATA-MODEL)",
-        "resume": "continue a run; auto: if it has a checkpoint",
+        "resume": "auto, or a checkpoint: continue a run up to its --epochs or --steps",
         "dry_run": "print the model, its memory and the time of a step; write nothing",
         "config": "read options from a YAML file",
     },
