@@ -276,6 +276,8 @@ def _no_array(kind: str, x: Any) -> TypeError:
     advice = "; pass y = np.array(x), which then holds the result" if can_be_copied else ""
     if not hasattr(x, "shape") and kind in OBJECT_CALLS:
         advice = f"; for Python values, use {OBJECT_CALLS[kind]}"
+    if isinstance(x, (list, tuple)) and len(x) > 1 and isinstance(x[0], np.ndarray) and not isinstance(x[-1], np.ndarray):
+        advice += "; in place of mpi4py's [array, ...], pass the array itself, and any counts as an argument"
     return TypeError(f"{kind} expected a numpy array, got {name}{reason}{advice}")
 
 

@@ -1164,8 +1164,7 @@ class Communicator:
             return
         if ulfm.enabled() and len(calls.sides) == 1:
             raise RankFailed("all ranks make the same call, but their comparison came out wrong: a rank failed in it")
-        advice = f" {habits.OWN_ROWS}." if all(side.startswith("allgather of") for side in calls.sides) else ""
-        raise RankMismatch(mismatch.report(calls, self.size) + advice)
+        raise RankMismatch(mismatch.report(calls, self.size) + habits.mismatch_advice(calls.sides))
 
 
 alike = Communicator.on_all

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, NoReturn, TypeVar
 
 T = TypeVar("T")
@@ -63,6 +64,16 @@ def advises(kind: type[T]) -> type[T]:
     for name in MPI4PY_NAMES:
         setattr(kind, name, _Absent(name))
     return kind
+
+
+def mismatch_advice(calls: Iterable[str]) -> str:
+    """Return a further sentence for the error about these different calls; empty if no habit explains them."""
+    kinds = {call.partition(" of ")[0] for call in calls}
+    if kinds == {"allgather"}:
+        return f" {OWN_ROWS}."
+    if kinds == {"gather"}:
+        return " Parts of different lengths need allgatherv."
+    return ""
 
 
 def second_array_problem(kind: str, name: str, value: Any) -> Exception | None:
