@@ -37,15 +37,15 @@ class StepExchange:
     """Collects this rank's requests and values during a step, and sums them over the ranks at its end."""
 
     def __init__(self, votes: Array):
-        self._votes = votes
+        self._votes: Any = votes.data
+        self._requests: set[int] = set()
         self._positions: dict[str, int] = {}
-        self._own = [0.0] * VALUES
-        self._buffer = np.zeros(VALUES)
         self._new: dict[str, list[float]] = {}
+        self._allocate()
 
     def request(self, position: int) -> None:
-        """Ask for a CHECKPOINT or a STOP after this step."""
-        self._own[position] = 1.0
+        """Ask for a CHECKPOINT or a STOP after this step. Signal handlers and threads may call it."""
+        self._requests.add(position)
 
     def log(self, values: Mapping[str, Any]) -> None:
         """Add numbers to this step's. Raises: UsageError."""
@@ -63,14 +63,23 @@ class StepExchange:
     def sum(self, comm: Communicator) -> StepOutcome:
         """Return the step's outcome, and begin the next step. Collective. Raises: UsageError for too many names."""
         own = self._own
-        own[: signals.COUNT] = self._votes.tolist()
-        self._buffer[:] = own
-        self._own = [0.0] * len(own)
-        sums = comm.allreduce(self._buffer).tolist()
+        own[: signals.COUNT] = self._votes
+        while self._requests:
+            own[self._requests.pop()] = 1.0
+        if comm.size > 1:
+            comm.allreduce(self._buffer)
+        sums = own.tolist()
+        own[:] = self._zeros
         means = {name: sums[at] / sums[at + 1] for name, at in self._positions.items() if sums[at + 1]}
         if sums[NEW_NAMES]:
             means |= self._agree_on_names(comm)
         return StepOutcome(sums, means)
+
+    def _allocate(self) -> None:
+        """Make the summed array, and views of it: their elements are read and written several times as fast as numpy's."""
+        self._buffer = np.zeros(VALUES + 2 * len(self._positions))
+        self._own: Any = self._buffer.data
+        self._zeros: Any = np.zeros_like(self._buffer).data
 
     def _log_new(self, name: str, value: float) -> None:
         if name in RESERVED or not NAME.fullmatch(name):
@@ -88,9 +97,8 @@ class StepExchange:
                 f"log expected at most {MAX_NAMES} names in a run, got {count}; give a name to a quantity, not to a step"
             )
         for name in names:
-            self._positions[name] = len(self._own)
-            self._own += [0.0, 0.0]
-        self._buffer = np.zeros(len(self._own))
+            self._positions[name] = VALUES + 2 * len(self._positions)
+        self._allocate()
         totals = comm.allreduce(np.array([[sum(own.get(name, ())), len(own.get(name, ()))] for name in names], np.float64))
         return {name: total / count for name, (total, count) in zip(names, totals.tolist(), strict=True)}
 

@@ -517,8 +517,10 @@ class Run:
         is_due = bool(sums[exchange.CHECKPOINT]) or (every is not None and self.step % every == 0)
         if self.step == self._first_step + 1 and self.saver is not None and self.state is self._tracked:
             self._tracked.require_savable()  # now, and not minutes later
-        self.process_votes()
-        self.conclude_step(is_due, self.step >= total or bool(sums[exchange.STOP]))
+        is_last = self.step >= total or bool(sums[exchange.STOP])
+        if is_due or is_last or any(sums[: signals.COUNT]):
+            self.process_votes()
+            self.conclude_step(is_due, is_last)
 
     def _schedule_checkpoint(self) -> None:
         minutes = self.settings.checkpoint_minutes
