@@ -19,6 +19,7 @@ from hpcai.comm import job, votes
 from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.tuning_cache import machine
+from hpcai.comm.watchdog import timeouts
 from hpcai.core.arguments import require, whole
 from hpcai.core.output import unfailing
 from hpcai.core.text import name_list, short_repr
@@ -166,6 +167,8 @@ class Run:
         if error is not None:
             if self.saver is not None:
                 self.saver.abandon()
+                if isinstance(error, SystemExit) and not error.code and self._log is not None and not self._is_advanced:
+                    self._warn_of_unsaved_steps(self._reported_step)
             stack.__exit__(kind, error, trace)
             return
         with stack, self._errors_of_all_ranks():
@@ -173,6 +176,8 @@ class Run:
                 self._end_surviving(self._recovery)
             elif self._log is not None or self.state is self._tracked:
                 self._end()
+            if self.folder is not None and self.state is self._tracked:
+                signals.pass_on(self.votes, self.settings.signals)
 
     def track(self, **state: Any) -> Any:
         """Name state that checkpoints hold, and restore it if the run resumes. Collective for a new name.
@@ -218,7 +223,7 @@ class Run:
             self._begin_steps("steps", total)
         if self._loop is not None:
             self._loop.close()
-        self._loop = self._steps_with_signals(total)
+        self._loop = self._steps_with_signals(total, self._tracked.loader_positions())
         return self._loop
 
     def repeat(self, step: StepFunction, total: int | None = None, *, elastic: bool | None = None) -> None:
@@ -269,7 +274,7 @@ class Run:
         self._exchange.request(exchange.CHECKPOINT)
 
     def request_stop(self) -> None:
-        """End the steps after this one, with a checkpoint. Any rank may call it."""
+        """End this call of `steps` or `repeat` after this step, with a checkpoint. Any rank may call it."""
         self._exchange.request(exchange.STOP)
 
     # For clients with a `state`, votes or reports of their own. docs/notes/training.md describes them.
@@ -467,6 +472,8 @@ class Run:
         self._recovery = None
         if self._log is None and self.state is self._tracked:
             self._tracked.seal()
+        if self.state is self._tracked and self._first_step < 0:
+            self._tracked.watch_past_steps(is_past=total is not None and total < self.step)
         makes_first_step = self._first_step < 0 and (total is None or self.step < total)
         if makes_first_step:
             self.prepare_checkpoints(1)
@@ -487,7 +494,14 @@ class Run:
                 self.folder.announce_aside("--resume auto" if self._as_command else "resume='auto'")
         self.open_events()
 
-    def _steps_with_signals(self, total: int | None) -> Generator[int, None, None]:
+    def _steps_with_signals(self, total: int | None, positions: dict[str, Any]) -> Generator[int, None, None]:
+        """positions: of the tracked loaders when the program called `steps`."""
+        with self._errors_of_all_ranks():
+            if moved := [name for name, position in self._tracked.loader_positions().items() if position != positions[name]]:
+                raise UsageError(
+                    f"{moved[0]}: expected a batch to be taken within its step, got one before it, which a resume would skip; "
+                    f"write zip(run.steps(...), {moved[0]}.endless()), in this order"
+                )
         with self.voting():
             yield from self._own_steps(total)
 
@@ -500,6 +514,8 @@ class Run:
                 self._conclude_own_step(math.inf if total is None else total)
             elif total is not None and self.step >= total:
                 self.conclude_step(checkpoint=True, last=True)
+            else:  # a signal may have come in the last step of the call before
+                self.conclude_step(checkpoint=False, last=False)
             for step in self.remaining_steps(total):
                 begin_step()
                 yield step
@@ -576,7 +592,7 @@ class Run:
 
     def _end(self) -> None:
         """Complete the last checkpoint, and write the summary. Collective."""
-        self._meet("the end of its with block", step=self.step)
+        self._meet_at_end()
         if self._log is None:
             return
         self._log.latest.update(self._exchange.sum(self.comm).means)
@@ -584,11 +600,24 @@ class Run:
             self.saver.close()
             self._report_checkpoint()
             if self.step > self.saved_step or not self._is_advanced:
-                self.events.warn(
-                    f"the loop was left in step {self.step:,}, which has no checkpoint, so a resume continues after step "
-                    f"{self.saved_step:,}; run.request_stop() ends the steps with a checkpoint"
-                )
+                self._warn_of_unsaved_steps(self.saved_step)
         self.comm.on_root(partial(self._write_summary, self._log))
+
+    def _warn_of_unsaved_steps(self, saved_step: int) -> None:
+        self.events.warn(
+            f"the loop was left in step {self.step:,}, which has no checkpoint, so a resume continues after step "
+            f"{saved_step:,}; run.request_stop() ends the steps with a checkpoint"
+        )
+
+    def _meet_at_end(self) -> None:
+        """Wait for all ranks. After the last checkpoint some may work on for any time, as when only rank 0 evaluates."""
+        timeout_s = self.comm.transport.timeout_s
+        if self._is_concluded and not job.survives_failures():
+            self.comm.limit_waits(timeouts.ENDLESS_S)
+        try:
+            self._meet("the end of its with block", step=self.step)
+        finally:
+            self.comm.limit_waits(timeout_s)
 
     def _write_summary(self, log: StepLog) -> None:
         self.events.close_metrics()

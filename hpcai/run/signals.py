@@ -28,6 +28,9 @@ REQUEUE, INTERRUPTED = 85, 130
 _early = set[int]()
 """The signals that arrived while a run was starting."""
 
+_unanswered = set[int]()
+"""The signals that came too late for the last run of this process. They count for its next run."""
+
 _recorders = list[Sequence[str]]()
 """The names of each open `recording`. A command opens one before its run does."""
 
@@ -42,6 +45,8 @@ def recording(names: Sequence[str]) -> Iterator[None]:
         return
     if not _recorders:
         _early.clear()
+        _early.update(_unanswered.intersection(_numbers(names)))
+        _unanswered.clear()
     _recorders.append(names)
     try:
         with handling(dict.fromkeys(_numbers(names), lambda number, frame: _early.add(number))):
@@ -70,6 +75,12 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
         if _recorders and _early:
             leave(0, None)
         yield
+
+
+def pass_on(votes: Array, names: Sequence[str]) -> None:
+    """At the end of a run that has not left, keep its signals for the next run of this process, as in a sweep."""
+    if threading.current_thread() is threading.main_thread() and (votes[LEAVE] or _early):
+        _unanswered.update(_numbers(names))
 
 
 def _numbers(names: Sequence[str]) -> list[int]:

@@ -3,6 +3,8 @@
 import json
 import os
 import signal
+import sys
+import time
 
 import numpy as np
 import pytest
@@ -444,3 +446,89 @@ def test_calls_need_an_open_run(tmp_path):
         pass
     with pytest.raises(UsageError, match="entered before"):
         run.__enter__()
+
+
+def test_nan_does_not_push_out_the_last_good_checkpoint(tmp_path, capsys):
+    def program(comm, total):
+        with hpcai.Run(tmp_path, comm, checkpoint_steps=2) as run:
+            weights = run.track(weights=np.ones(3))
+            for step in run.steps(total):
+                weights[-1] *= np.nan if step == 4 else 2
+
+    threads.run(2, program, 10)
+    assert saved(tmp_path) == [4, 8, 10]
+    threads.run(1, program, 14)
+    assert saved(tmp_path) == [4, 12, 14]
+    assert capsys.readouterr().err.count("weights has a NaN after step") == 1
+
+
+@pytest.mark.parametrize("changes", [True, False])
+def test_a_resume_names_state_that_past_epochs_change_again(tmp_path, capsys, changes):
+    def program(comm, epochs):
+        with hpcai.Run(tmp_path, comm) as run:
+            rate = run.track(rate=np.ones(1))
+            for epoch in range(epochs):
+                for _ in run.steps(2 * (epoch + 1)):
+                    rate *= 0.9
+                if changes:
+                    rate *= 0.5
+
+    threads.run(2, program, 2)
+    threads.run(2, program, 3)
+    assert capsys.readouterr().err.count("rate changed between calls of steps") == changes
+
+
+def test_a_batch_before_its_step_is_refused(tmp_path):
+    np.save(tmp_path / "x.npy", np.arange(10))
+
+    def program(comm, order):
+        loader = hpcai.data.loader(tmp_path / "x.npy", 4, comm, workers=0)
+        with hpcai.Run(tmp_path / "run", comm) as run:
+            run.track(loader=loader)
+            return len(list(zip(*[run.steps(4), loader.endless()][::order], strict=False)))
+
+    assert "zip(run.steps(...), loader.endless())" in str(errors_of(2, lambda comm: program(comm, -1)))
+    assert threads.run(2, program, 1) == [4, 4]
+
+
+def test_a_signal_in_a_last_step_ends_the_next_steps(tmp_path):
+    def program():
+        with hpcai.Run(tmp_path, threads.alone()) as run:
+            for epoch in range(5):
+                for step in run.steps(epoch + 1):
+                    if step == 1:
+                        os.kill(os.getpid(), signal.SIGTERM)
+
+    with pytest.raises(Leave, match="after step 2 with a checkpoint"):
+        program()
+
+
+@pytest.mark.parametrize("when", ["in the last step", "after the steps"])
+def test_a_late_signal_ends_the_next_run(tmp_path, when):
+    with hpcai.Run(tmp_path / "first", threads.alone()) as run:
+        for _ in run.steps(1):
+            if when == "in the last step":
+                os.kill(os.getpid(), signal.SIGTERM)
+        if when == "after the steps":
+            os.kill(os.getpid(), signal.SIGTERM)
+    with pytest.raises(Leave, match="after step 1 "), hpcai.Run(tmp_path / "second", threads.alone()) as run:
+        list(run.steps(9))
+
+
+def test_an_exit_in_a_step_warns_as_a_break_does(tmp_path, capsys):
+    with pytest.raises(SystemExit):
+        count(tmp_path, 1, 9, lambda run, step: step == 5 and sys.exit())
+    assert "left in step 5, which has no checkpoint" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_one_rank_may_work_beyond_the_timeout_after_the_steps(tmp_path):
+    def program(comm):
+        with hpcai.Run(tmp_path, comm) as run:
+            list(run.steps(1))
+            comm.limit_waits(1.0)
+            if comm.rank == 0:
+                time.sleep(1.5)
+        return comm.transport.timeout_s
+
+    assert threads.run(2, program) == [1.0, 1.0]

@@ -65,7 +65,7 @@ class StateCopy:
             for path, node in nodes(tree, name):
                 loader = node.source if node.kind == kinds.LOADER else None
                 if node.kind == kinds.OBJECT:
-                    loader = _loader_within(node.source)
+                    loader = loader_within(node.source)
                     if loader is None and arrays.is_of(type(node.source), "torch.utils.data", "DataLoader"):
                         self._unbound = path
                 if loader is not None and loader.feed.ranks.size == self.size:
@@ -95,7 +95,7 @@ class StateCopy:
         return merging.reduced(ranks, rule, [on_host], on_host, name, ranks.common(digests(on_host, name)))
 
 
-def _loader_within(value: Any) -> Loader | None:
+def loader_within(value: Any) -> Loader | None:
     """Return the loader of an object that wraps one, as the data sets and loaders of hpcai.torch.data do."""
     for holder in (value, getattr(value, "dataset", None)):
         if isinstance(loader := getattr(holder, "loader", None), Loader):

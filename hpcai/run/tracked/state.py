@@ -6,11 +6,15 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.text import counted, name_list, one_line
+from hpcai.core.xp import Array, bfloat16
+from hpcai.data.loading.loader import Loader
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.state import Capture
@@ -18,9 +22,9 @@ from hpcai.run.tracked import arrays, kinds, reducers, structure
 from hpcai.run.tracked.declarations import Declaration, Declared, ShardedObject, sharded
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
-from hpcai.run.tracked.recovering import StateCopy
+from hpcai.run.tracked.recovering import StateCopy, loader_within
 from hpcai.run.tracked.resuming import Restoration, Resumption
-from hpcai.run.tracked.tree import ARRAY, PLAIN, StateNode, digest_of_all, digests, nodes, with_arrays
+from hpcai.run.tracked.tree import ARRAY, PLAIN, StateNode, array_leaves, digest_of_all, digests, nodes, with_arrays
 from hpcai.run.tracked.writing import StateLayout
 
 Resume = Callable[[Callable[[CheckpointReader], Any]], Any]
@@ -56,6 +60,8 @@ class TrackedState:
         self._rebound: set[str] = set()  # the names that have got another object, in earlier starts too
         self._first_step: int | None = None
         self._first_digests: dict[str, str] = {}
+        self._restored_digests: dict[str, str] | None = None
+        self._had_nan: bool | None = None
 
     def add(self, values: dict[str, Any]) -> set[str]:
         """Track new names, and restore them from the checkpoint that the run resumes. Collective. Raises: on all ranks.
@@ -110,6 +116,29 @@ class TrackedState:
         """Raise UsageError, on all ranks, if `capture` would. Collective."""
         self._checked()
 
+    def loader_positions(self) -> dict[str, Any]:
+        """Return the position of each name that is a loader, or wraps one. Not collective."""
+        loaders = {name: value if isinstance(value, Loader) else loader_within(value) for name, value in self.values.items()}
+        return {name: loader.state() for name, loader in loaders.items() if loader is not None}
+
+    def watch_past_steps(self, is_past: bool) -> None:
+        """Warn of state that changes while a resumed program passes the epochs that are done. Collective.
+
+        is_past: whether this call of `steps` ends before the checkpoint's step.
+        """
+        restored = self._restored_digests
+        if is_past and restored is None:
+            self._restored_digests = self._digests_by_name()
+        elif not is_past and restored is not None:
+            self._restored_digests = None
+            own = {name for name, digest in self._digests_by_name().items() if digest != restored[name]}
+            changed = sorted(self._ranks.comm.allreduce_object(own, operator.or_))
+            if changed and self._ranks.rank == 0:
+                log.warn(
+                    f"{name_list(changed)} changed between calls of steps that the checkpoint has behind it, so the resumed run "
+                    "has made these changes twice; change tracked state only within a step, as in the last one of an epoch"
+                )
+
     def capture(self, step: int) -> Capture:
         """As RunState.capture."""
         ranks = self._ranks
@@ -124,7 +153,7 @@ class TrackedState:
                 layout.add_tree(name, declarations[name], trees[name], beginnings)
             else:
                 layout.add_records(name, declarations[name], trees[name], beginnings, ranks.common(found[name]))
-        return layout.capture(step, self._rebound)
+        return layout.capture(step, self._rebound, self._find_nan(step, trees))
 
     def remember(self) -> None:
         """As RecoverableState.remember."""
@@ -187,6 +216,25 @@ class TrackedState:
         structure.require_restorable(tree, name, self._beginnings[name].structure)
         return with_arrays(tree, name, lambda _, x: arrays.host(x))
 
+    def _digests_by_name(self) -> dict[str, str]:
+        """Return a digest of this rank's value of each name. Collective."""
+        return self._ranks.on_all(lambda: {name: digest_of_all(digests(self._on_host(name), name)) for name in self.values})
+
+    def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
+        """Return whether an array has a NaN on any rank, and warn if that is new. Collective."""
+        comm = self._ranks.comm
+        own = ""
+        for name, tree in trees.items():
+            is_replicated = self._declarations[name].spread == "replicated"
+            for path, x in array_leaves(tree, name).items():
+                if not own and _has_nan(x.reshape(-1)[comm.chunk(x.size)] if is_replicated else x):
+                    own = path
+        found = votes.first(comm, own)
+        if found and self._had_nan is False and comm.rank == 0:
+            log.warn(f"{found} has a NaN after step {step:,}; the newest checkpoint without one, if there is any, is kept too")
+        self._had_nan = bool(found)
+        return self._had_nan
+
     def _require_replicated(self, by_name: dict[str, dict[str, str]], declarations: dict[str, Declaration], advice: str) -> None:
         """Raise UsageError, on all ranks, if one of these digests differs between ranks. Collective."""
         if difference := self._ranks.difference({path: digest for found in by_name.values() for path, digest in found.items()}):
@@ -220,6 +268,13 @@ class TrackedState:
                 f"{name_list(stale)} did not change in {counted(step - self._first_step, 'step')}, so checkpoints hold the first "
                 f"value; if the loop makes a new value, as by x = x + 1, call run.track({stale[0]}=...) with it in each step"
             )
+
+
+def _has_nan(x: Array) -> bool:
+    if not x.size or not (x.dtype.kind in "fc" or x.dtype == bfloat16):
+        return False
+    with np.errstate(invalid="ignore"):
+        return bool(np.isnan(x).any())
 
 
 def _declared(value: Any) -> Declared:

@@ -63,10 +63,11 @@ class StateLayout:
         self._parts.append(ArrayRun(PARTS, self._parts_bytes + self._ranks.rank * row.nbytes, row))
         self._parts_bytes += self._ranks.size * row.nbytes
 
-    def capture(self, step: int, rebound: Collection[str]) -> Capture:
+    def capture(self, step: int, rebound: Collection[str], has_nan: bool) -> Capture:
         """Return this rank's runs: a chunk of the shared bytes, and its own parts. Rank 0 adds the index.
 
         rebound: the names that the program has given another object.
+        has_nan: whether an array of any rank has a NaN.
         """
         for name in rebound:
             self._index[name]["rebound"] = True
@@ -83,7 +84,7 @@ class StateLayout:
             runs.append(ArrayRun(SHARED, at, encoding.json_bytes(self._index)))
         meta = {
             "identity": {"model": "state", "dtype": "int8", "parameters": []},
-            "state": {"ranks": self._ranks.size, "index": at},
+            "state": {"ranks": self._ranks.size, "index": at, "has_nan": has_nan},
         }
         return Capture(Manifest("state", step, meta, [FlatLayout(0, ())]), runs + self._parts)
 
