@@ -32,7 +32,7 @@ SOURCES := setup.py pyproject.toml CMakeLists.txt $(wildcard kernels/cpu/*.?pp k
 # Tests that start launchers and wait for them; the longest first, since each file runs beside others.
 STARTING := tests/train/elastic/test_recover.py tests/train/test_script.py tests/train/elastic/test_replacements.py \
     tests/train/elastic/test_diverged_replicas.py tests/train/elastic/test_parameter_server.py tests/train/elastic/test_frozen.py tests/train/test_command.py \
-    tests/run/test_histories.py tests/coupling/test_jobs.py tests/rl/test_recovery.py tests/recommend/test_command.py tests/data/test_spoken_digits.py \
+    tests/run/test_histories.py tests/run/test_groups.py tests/coupling/test_jobs.py tests/rl/test_recovery.py tests/recommend/test_command.py tests/data/test_spoken_digits.py \
     tests/data/loading/test_kills.py tests/train/elastic/test_private.py tests/train/elastic/test_corruption.py tests/serve/test_chat.py \
     tests/comm/watchdog/test_stall.py tests/submit/test_slurm.py tests/comm/test_two_hosts.py tests/doctor/test_doctor.py \
     tests/run/test_lock.py tests/comm/test_misuse.py tests/comm/test_circle.py tests/comm/test_killed.py \

@@ -84,6 +84,10 @@ class IntegrityError(HpcaiError, RuntimeError):
 class Leave(HpcaiError):
     """A run stopped early on request, after writing everything. `exit_code` says whether to restart it."""
 
+    run_size = 0
+    """The number of the run's ranks, which all raise the error; 0 if it is not known."""
+    run_rank = 0
+
     def __init__(self, message: str, exit_code: int):
         super().__init__(message)
         self.exit_code = exit_code

@@ -31,7 +31,7 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment, log
 from hpcai.core.output import flush, unfailing
 from hpcai.core.text import one_line
-from hpcai.errors import HpcaiError, LaunchError, RankFailed, RanksLost, StallError, UsageError
+from hpcai.errors import HpcaiError, LaunchError, Leave, RankFailed, RanksLost, StallError, UsageError
 from hpcai.ops import blas
 
 JOIN_TIMEOUT_S = 30.0
@@ -394,6 +394,8 @@ def _install_hooks(world: Communicator) -> None:
         if isinstance(error, HpcaiError) and error.everywhere and not _job.shared:
             with contextlib.suppress(HpcaiError):  # raised if not all ranks have the error after all
                 _end_together(error)
+        if not _job.shared and not survives_failures():
+            _exit_if_run_has_left(error)  # `leave` then waits for the other ranks
         rank = init().rank
         _report(kind, error, trace, rank, f"{_job.program} rank {rank}" if _job.shared else f"rank {rank}")
         ending.set()
@@ -446,6 +448,8 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
         if not is_rank or host_hook not in (sys.__excepthook__, _single_rank_excepthook, _failed_start_excepthook):
             with contextlib.suppress(Exception):
                 host_hook(kind, error, trace)
+        if is_rank and isinstance(error, Leave) and error.run_size == MPI.COMM_WORLD.size:
+            _exit_if_run_has_left(error)
         if is_rank:
             _report(kind, error, trace, rank, f"rank {MPI.COMM_WORLD.rank}")
             _abort_among_others(_code_of_uncaught(error))
@@ -457,6 +461,14 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
             host_thread_hook(args)
 
     sys.excepthook, threading.excepthook, _job.aborts = abort, abort_on_thread, True
+
+
+def _exit_if_run_has_left(error: BaseException) -> None:
+    """Exit without an abort if a run has left after a signal. Runs on other ranks may still be writing their checkpoints."""
+    if isinstance(error, Leave) and error.run_size and threading.current_thread() is threading.main_thread():
+        if error.run_rank == 0:
+            _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
+        raise SystemExit(error.exit_code)
 
 
 def _report(kind: type[BaseException], error: BaseException, trace: Any, turn: int, label: str) -> None:

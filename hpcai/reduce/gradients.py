@@ -107,10 +107,14 @@ class GradientReducer:
         """
         if isinstance(grads, (Iterator, ValuesView)):
             grads = list(grads)
-        gradients = self._gradients or self._start(grads)
-        with gradients.device, np.errstate(all="ignore"):
-            arrays = self._reduce(gradients, grads, weight)
-            leaves = arrays.finish()
+        try:
+            gradients = self._gradients or self._start(grads)
+            with gradients.device, np.errstate(all="ignore"):
+                arrays = self._reduce(gradients, grads, weight)
+                leaves = arrays.finish()
+        except UsageError as error:
+            error.everywhere = job.has_all(self.comm)  # so that a program ends with one line
+            raise
         return grads if leaves is None else gradients.nest.with_leaves(leaves, grads)
 
     def _reduce(self, gradients: _AgreedGradients, grads: Any, weight: Any) -> GradientArrays:

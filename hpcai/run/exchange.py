@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -26,11 +26,11 @@ CHECKPOINT, STOP, NEW_NAMES, VALUES = range(signals.COUNT, signals.COUNT + 4)
 """Positions in the summed array, after the votes. From VALUES on, each name has the sum and the count of its values."""
 
 
-class StepOutcome(NamedTuple):
-    """What all ranks know after a step. sums: of the votes and requests; means: of the logged values, by name."""
+StepOutcome = tuple[list[float], dict[str, float]]
+"""What all ranks know after a step: the sums of the votes and requests, and the means of the logged values by name.
 
-    sums: list[float]
-    means: dict[str, float]
+A NamedTuple would add a tenth to the cost of a step.
+"""
 
 
 class StepExchange:
@@ -70,10 +70,14 @@ class StepExchange:
             comm.allreduce(self._buffer)
         sums = own.tolist()
         own[:] = self._zeros
-        means = {name: sums[at] / sums[at + 1] for name, at in self._positions.items() if sums[at + 1]}
+        means = {}
+        for name, position in self._positions.items():
+            if count := sums[position + 1]:
+                means[name] = sums[position] / count
         if sums[NEW_NAMES]:
             means |= self._agree_on_names(comm)
-        return StepOutcome(sums, means)
+        del sums[NEW_NAMES:]
+        return sums, means
 
     def _allocate(self) -> None:
         """Make the summed array, and views of it: their elements are read and written several times as fast as numpy's."""

@@ -136,6 +136,7 @@ class Run:
         self._checkpoint_at = math.inf
         self._total: int | None = None
         self._first_step = -1
+        self._next_due: float = 0
         self._reported_step = 0
         self._was_entered = False
         self._has_resumed = False
@@ -330,10 +331,13 @@ class Run:
         while self.step < end and not self._is_concluded:
             self._is_advanced = False
             yield self.step
-            if not self._is_advanced:
-                if monotonic() >= self._checkpoint_at:
-                    self.request_checkpoint()
-                self._complete_step(self._exchange.sum(self.comm))
+            if self._is_advanced:
+                continue
+            if monotonic() >= self._checkpoint_at:
+                self.request_checkpoint()
+            sums, _ = outcome = self._exchange.sum(self.comm)
+            self._complete_step(outcome)
+            if self.step >= self._next_due or any(sums):
                 self._conclude_own_step(end)
 
     def advance(self, step: int, summed_votes: Sequence[float] | Array) -> None:
@@ -369,6 +373,8 @@ class Run:
             if self.saver.finish():  # the failed write was reported already; older checkpoints remain
                 leave = signals.check(self._summed_votes, self.step, written=False) or leave
             self._report_checkpoint()
+            leave.run_rank = self.comm.rank
+            leave.run_size = self.comm.size
             raise leave
 
     @contextlib.contextmanager
@@ -508,7 +514,7 @@ class Run:
     def _own_steps(self, total: int | None) -> Iterator[int]:
         """Yield the remaining steps of a client that leaves votes and reports to the run."""
         assert self._log is not None
-        begin_step = self._log.begin_step
+        self._next_due = 0
         with self._errors_of_all_ranks():
             if self._outcome is not None:  # a failure may have interrupted the work after the last step
                 self._conclude_own_step(math.inf if total is None else total)
@@ -516,27 +522,29 @@ class Run:
                 self.conclude_step(checkpoint=True, last=True)
             else:  # a signal may have come in the last step of the call before
                 self.conclude_step(checkpoint=False, last=False)
-            for step in self.remaining_steps(total):
-                begin_step()
-                yield step
+            self._log.start_clock()
+            yield from self.remaining_steps(total)
 
     def _complete_step(self, outcome: StepOutcome) -> None:
         assert self._log is not None
         self._outcome = outcome
-        self.advance(self.step + 1, outcome.sums)
-        self._log.end_step(self.step, outcome.means)
+        self._summed_votes, means = outcome
+        self._is_advanced = True
+        self.step += 1
+        self._log.end_step(self.step, means)
 
     def _conclude_own_step(self, total: float) -> None:
-        assert self._outcome is not None
-        sums = self._outcome.sums
+        """Do the work that is due after a step, and note the next step after which some is due without a vote."""
+        assert self._log is not None
+        sums = self._summed_votes
         every = self.settings.checkpoint_steps
-        is_due = bool(sums[exchange.CHECKPOINT]) or (every is not None and self.step % every == 0)
         if self.step == self._first_step + 1 and self.saver is not None and self.state is self._tracked:
             self._tracked.require_savable()  # now, and not minutes later
-        is_last = self.step >= total or bool(sums[exchange.STOP])
-        if is_due or is_last or any(sums[: signals.COUNT]):
-            self.process_votes()
-            self.conclude_step(is_due, is_last)
+        is_due = bool(sums[exchange.CHECKPOINT]) or (every is not None and self.step % every == 0)
+        self.process_votes()
+        self.conclude_step(is_due, last=self.step >= total or bool(sums[exchange.STOP]))
+        self._next_due = total if every is None else min(total, (self.step // every + 1) * every)
+        self._log.start_clock()
 
     def _schedule_checkpoint(self) -> None:
         minutes = self.settings.checkpoint_minutes
@@ -595,7 +603,7 @@ class Run:
         self._meet_at_end()
         if self._log is None:
             return
-        self._log.latest.update(self._exchange.sum(self.comm).means)
+        self._log.latest.update(self._exchange.sum(self.comm)[1])
         if self.saver is not None and not self._is_concluded:
             self.saver.close()
             self._report_checkpoint()

@@ -155,6 +155,7 @@ class Saver:
             self._commit()
         elif self._committing is not None and votes[signals.COMMITTED]:
             self._committing = None
+            self._votes[signals.COMMITTED] = 0
             self._failure = ""
             self.durable = self._manifest.step
 

@@ -15,6 +15,7 @@ from hpcai.core import strict_json
 from hpcai.core.version import __version__
 from hpcai.monitor import journal
 from hpcai.run.events import Events
+from hpcai.run.progress_line import REDRAW_S
 
 
 class StepLog:
@@ -27,23 +28,27 @@ class StepLog:
         self.latest: dict[str, float] = {}
         self._events = events
         self._started = self._step_began = perf_counter()
+        self._show_at = 0.0
         self._steps = 0
         self._steps_s = 0.0
 
-    def begin_step(self) -> None:
-        """Start the clock of a step."""
+    def start_clock(self) -> None:
+        """Count the next step's time from now, and not from the end of the step before."""
         self._step_began = perf_counter()
 
     def end_step(self, step: int, means: dict[str, float]) -> None:
         """Report step number `step`, counted from 1."""
-        step_s = perf_counter() - self._step_began
+        now = perf_counter()
+        step_s = now - self._step_began
+        self._step_began = now
         self._steps += 1
         self._steps_s += step_s
         self.latest.update(means)
         events = self._events
-        events.step({"step": step, **means, "step_ms": round(step_s * 1e6) / 1e3})
-        if events.line is not None:
+        events.step({"step": step, **means, "step_ms": step_s // 1e-6 / 1e3})
+        if now >= self._show_at and events.line is not None:
             events.line.show(step, self.latest, self._steps_per_s)
+            self._show_at = now + REDRAW_S
 
     def summary(self, step: int, comm: Communicator, earlier: dict[str, Any]) -> dict[str, Any]:
         """Return the content of summary.json. earlier: the summary of the start before, which stands if no step was left."""
