@@ -38,8 +38,10 @@ def result_for(comm: PlanningComm, kind: str, shape: tuple[int, ...], source: Ar
             view = operands.checked_out(kind, out, shape, dtype)
         except (TypeError, ValueError) as problem:
             refuse(comm, kind, problem)
-    if type(view) is np.ndarray and view.flags.carray and not np.may_share_memory(view, source):
-        return view
+    if type(view) is np.ndarray and view.flags.carray:
+        are_apart = view.base is None and source.base is None and view is not source  # a tenth of the general test's time
+        if are_apart or not np.may_share_memory(view, source):
+            return view
     return np.empty(shape, dtype)
 
 

@@ -230,7 +230,7 @@ def _windows(span: Span) -> list[Span]:
 
 def reduce(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
     """Fold all ranks' sources into the root's array. On one node the order of the folds is that of an all-reduce."""
-    rails = layout.smallest
+    rails = 1 if layout.size == 2 else layout.smallest  # fetching a folded half costs as much as folding it
     if len(layout.nodes) > 1:
         rails = max(1, min(rails, call.array.nbytes // RAIL_BYTES))
     place = Place(layout, rank, rails)
