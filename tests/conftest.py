@@ -7,6 +7,7 @@ test is stuck.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import signal
@@ -112,6 +113,12 @@ def signals_end_with_their_test():
     for number, handler in handlers.items():
         if signal.getsignal(number) is not handler:
             signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def warnings_reach_stderr():
+    """Remove the root logger's handlers, which a library may have added in an earlier test: they would get hpcai's warnings."""
+    logging.root.handlers.clear()
 
 
 @pytest.fixture(autouse=True)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
+import functools
+import itertools
 import json
+import math
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -64,12 +66,17 @@ class MetricsFile(AppendFile):
 
 
 def _lines(records: list[dict[str, Any]]) -> bytes:
-    """Return a line for each record. One call of the encoder for all takes a third of the time of a call for each."""
-    with contextlib.suppress(ValueError):  # a number is not finite
-        text = json.dumps(records, allow_nan=False)[1:-1]
-        if text.count("}, {") == len(records) - 1:
-            return text.replace("}, {", "}\n{").encode() + b"\n"
+    """Return a line for each record. Records of plain numbers fill a template, in a quarter of the encoder's time."""
+    values = tuple(itertools.chain.from_iterable(map(dict.values, records)))
+    if set(map(type, values)) <= {int, float} and math.isfinite(sum(values)):
+        return ("".join(map(_template, map(tuple, records))) % values).encode()
     return b"".join(map(_line, records))
+
+
+@functools.lru_cache(maxsize=256)
+def _template(names: tuple[str, ...]) -> str:
+    fields = [json.dumps(name).replace("%", "%%") + ": %r" for name in names]
+    return "{" + ", ".join(fields) + "}\n"
 
 
 def _line(record: dict[str, Any]) -> bytes:

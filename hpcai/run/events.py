@@ -50,7 +50,8 @@ class Events:
             return
         if self._metrics is not None:
             self._metrics.write(record)
-        self._sinks.emit_step(record)
+        if self._sinks.take_steps:
+            self._sinks.emit_step(record)
 
     def emit(self, kind: Kind, step: int, values: dict[str, Any]) -> None:
         """Send an event to the sinks."""

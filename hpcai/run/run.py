@@ -8,11 +8,11 @@ import os
 import re
 import sys
 from collections.abc import Callable, Generator, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from time import monotonic, perf_counter, time
 from types import FrameType, TracebackType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import job, votes
@@ -39,7 +39,9 @@ from hpcai.run.signals import no_votes
 from hpcai.run.sinks import Monitoring, Sinks
 from hpcai.run.state import RecoverableState, RunState
 from hpcai.run.step_log import StepLog
-from hpcai.run.tracked.state import TrackedState
+
+if TYPE_CHECKING:
+    from hpcai.run.tracked.state import TrackedState
 
 T = TypeVar("T")
 
@@ -122,9 +124,8 @@ class Run:
         self.recoveries: list[dict[str, Any]] = []
         self.options: dict[str, Any] = {}
         self.new_line: Callable[[int], ProgressLine] = partial(ProgressLine, None, 0, unit="steps")
-        self._tracked = TrackedState(self.comm, self.resume)
         self._unread: set[str] = set()
-        self.state: RunState = self._tracked
+        self.state: RunState | None = None  # a client's own, in place of what is tracked
 
         self._exchange = StepExchange(self.votes)
         self._outcome: StepOutcome | None = None
@@ -175,9 +176,9 @@ class Run:
         with stack, self._errors_of_all_ranks():
             if self._recovery is not None and self._is_concluded:
                 self._end_surviving(self._recovery)
-            elif self._log is not None or self.state is self._tracked:
+            elif self._log is not None or self.state is None:
                 self._end()
-            if self.folder is not None and self.state is self._tracked:
+            if self.folder is not None and self.state is None:
                 signals.pass_on(self.votes, self.settings.signals)
 
     def track(self, **state: Any) -> Any:
@@ -224,7 +225,7 @@ class Run:
             self._begin_steps("steps", total)
         if self._loop is not None:
             self._loop.close()
-        self._loop = self._steps_with_signals(total, self._tracked.loader_positions())
+        self._loop = self._steps_with_signals(total, self._loader_positions())
         return self._loop
 
     def repeat(self, step: StepFunction, total: int | None = None, *, elastic: bool | None = None) -> None:
@@ -307,7 +308,7 @@ class Run:
     def prepare_checkpoints(self, count: int) -> None:
         """Before the first step, check that `count` checkpoints of the state fit into the store. Collective."""
         if self.saver is not None:
-            self.saver.require_possible(self.state, self.step, count)
+            self.saver.require_possible(self._saved_state(), self.step, count)
 
     def leave_branch(self) -> None:
         """Before the first step, set aside the checkpoints of later steps. Collective."""
@@ -363,7 +364,7 @@ class Run:
             return
         if (checkpoint or last or leave) and self.saved_step < self.step:
             self.events.flush()
-            self.saver.save(self.state, self.step)
+            self.saver.save(self._saved_state(), self.step)
             self.saved_step = self.step
             self._schedule_checkpoint()
         if last:
@@ -416,6 +417,18 @@ class Run:
         )
         left = "1 goes" if self.comm.size == 1 else f"{self.comm.size} go"
         self.events.say(f"{failed}; {left} on after step {self.step:,}, {1e3 * record['seconds']:.0f} ms later{remark}")
+
+    @cached_property
+    def _tracked(self) -> TrackedState:
+        from hpcai.run.tracked.state import TrackedState  # 40 modules, which clients with a state of their own do not need
+
+        return TrackedState(self.comm, self.resume)
+
+    def _saved_state(self) -> RunState:
+        return self._tracked if self.state is None else self.state
+
+    def _loader_positions(self) -> dict[str, Any]:
+        return self._tracked.loader_positions() if self.state is None else {}
 
     def _lock(self) -> str:
         self.locks.take()
@@ -476,9 +489,9 @@ class Run:
         self._is_concluded = False
         self._outcome = None
         self._recovery = None
-        if self._log is None and self.state is self._tracked:
+        if self._log is None and self.state is None:
             self._tracked.seal()
-        if self.state is self._tracked and self._first_step < 0:
+        if self.state is None and self._first_step < 0:
             self._tracked.watch_past_steps(is_past=total is not None and total < self.step)
         makes_first_step = self._first_step < 0 and (total is None or self.step < total)
         if makes_first_step:
@@ -503,7 +516,7 @@ class Run:
     def _steps_with_signals(self, total: int | None, positions: dict[str, Any]) -> Generator[int, None, None]:
         """positions: of the tracked loaders when the program called `steps`."""
         with self._errors_of_all_ranks():
-            if moved := [name for name, position in self._tracked.loader_positions().items() if position != positions[name]]:
+            if moved := [name for name, position in self._loader_positions().items() if position != positions[name]]:
                 raise UsageError(
                     f"{moved[0]}: expected a batch to be taken within its step, got one before it, which a resume would skip; "
                     f"write zip(run.steps(...), {moved[0]}.endless()), in this order"
@@ -538,7 +551,7 @@ class Run:
         assert self._log is not None
         sums = self._summed_votes
         every = self.settings.checkpoint_steps
-        if self.step == self._first_step + 1 and self.saver is not None and self.state is self._tracked:
+        if self.step == self._first_step + 1 and self.saver is not None and self.state is None:
             self._tracked.require_savable()  # now, and not minutes later
         is_due = bool(sums[exchange.CHECKPOINT]) or (every is not None and self.step % every == 0)
         self.process_votes()
@@ -567,8 +580,9 @@ class Run:
         return not reason
 
     def _repeat_surviving(self, step: StepFunction, total: int | None) -> None:
-        assert isinstance(self.state, RecoverableState)
-        step_recovery = self._recovery = StepRecovery(self.comm, self.state)
+        state = self._saved_state()
+        assert isinstance(state, RecoverableState)
+        step_recovery = self._recovery = StepRecovery(self.comm, state)
 
         def make_steps() -> None:
             for number in self._own_steps(total):

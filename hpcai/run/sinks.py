@@ -83,14 +83,15 @@ class Sinks:
         self._monitoring = monitoring
         self._comm = comm
         self._open: list[Sink] = []
-        self._of_steps: list[Sink] = []
+        self.take_steps: list[Sink] = []
+        """The open sinks that receive "step" events."""
 
     def open(self, about: dict[str, Any]) -> None:
         """Open all sinks."""
         for sink in (*self._built_in(), *self._monitoring.sinks):
             sink.open(copy.deepcopy(about))
             self._open.append(sink)
-        self._of_steps = [sink for sink in self._open if not isinstance(sink, Journal)]
+        self.take_steps = [sink for sink in self._open if not isinstance(sink, Journal)]
 
     def emit(self, kind: Kind, step: int, values: dict[str, Any]) -> None:
         """Send an event to each sink. Each sink gets its own copy of the values."""
@@ -99,7 +100,7 @@ class Sinks:
 
     def emit_step(self, record: dict[str, Any]) -> None:
         """Send a "step" event with this line of the metrics."""
-        for sink in self._of_steps:
+        for sink in self.take_steps:
             sink.event(Event("step", record["step"], dict(record)))
 
     @contextlib.contextmanager
@@ -118,7 +119,7 @@ class Sinks:
 
     def close(self) -> None:
         """Close all sinks, even if one fails."""
-        self._of_steps = []
+        self.take_steps = []
         with contextlib.ExitStack() as closing:
             while self._open:
                 closing.callback(self._open.pop().close)

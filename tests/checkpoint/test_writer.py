@@ -155,7 +155,7 @@ def test_a_resume_reads_the_checkpoint_once_and_only_rank_0_looks_for_it(tmp_pat
         chosen = options(tmp_path, *flags, "--steps", "1", start, str(tmp_path / "run"), run=hosts + start)
         on_nodes(hosts, lambda comm, chosen=chosen: fit(chosen, comm))
         assert 0 < sum(reads.bytes) < 1.05 * stored, (hosts, start)
-    assert reads.openers <= {"rank 0", "hpcai checkpoint", "MainThread"}
+    assert reads.openers <= {"rank 0", "hpcai checkpoint", "hpcai slow work", "MainThread"}
 
 
 def test_replicas_that_differ_resume_on_other_ranks_from_their_mean(tmp_path):

@@ -8,6 +8,7 @@ import pytest
 
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
+from hpcai.core import strict_json
 from hpcai.errors import CheckpointError
 from hpcai.monitor.steps import MetricsFile
 from hpcai.run import saving, signals
@@ -215,3 +216,21 @@ def test_ranks_keep_the_last_steps_until_they_are_the_first(tmp_path, monkeypatc
     assert len(second.reports) == 3
     second.run.events.close()
     second.run.locks.close()
+
+
+@pytest.mark.parametrize(
+    "records",
+    [
+        [],
+        [{"step": 1, "loss": 0.1, "100%d": -1e-300}, {"step": 2, 'a"}, {"é': 1e22}],
+        [{"step": 1, "loss": 1e308}, {"step": 2, "loss": 1e308}],
+        [{"step": 1, "loss": float("inf")}, {"step": 2, "loss": float("-inf")}],
+        [{"step": 1, "loss": None, "skipped": True}],
+    ],
+)
+def test_many_lines_are_written_as_single_ones_are(tmp_path, records):
+    file = MetricsFile(tmp_path / "m.jsonl", after_step=0)
+    for record in records:
+        file.write(record)
+    file.close()
+    assert file.path.read_text().splitlines() == [strict_json.dumps(record) for record in records]

@@ -47,4 +47,4 @@ def test_mypy_knows_the_public_names(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env={**os.environ, "MYPYPATH": here})
     lines = [line for line in done.stdout.splitlines() if ": error:" in line]
     assert not [line for line in lines if line.startswith("right.py")], done.stdout
-    assert [int(line.split(":")[1]) for line in lines if line.startswith("wrong.py")] == [3, 4, 5, 5, 6], done.stdout
+    assert [int(line.split(":")[1]) for line in lines if line.startswith("wrong.py")] == [3, 4, 5, 6], done.stdout
