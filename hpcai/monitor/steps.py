@@ -66,7 +66,7 @@ class MetricsFile(AppendFile):
 
 
 def _lines(records: list[dict[str, Any]]) -> bytes:
-    """Return a line for each record. Records of plain numbers fill a template, in a quarter of the encoder's time."""
+    """Return a line for each record. Records of plain numbers fill a template, which is faster than the encoder."""
     values = tuple(itertools.chain.from_iterable(map(dict.values, records)))
     if set(map(type, values)) <= {int, float} and math.isfinite(sum(values)):
         return ("".join(map(_template, map(tuple, records))) % values).encode()

@@ -259,7 +259,7 @@ def _watch_loop() -> None:
         before = time.monotonic()
         time.sleep(WATCH_INTERVAL_S)
         suspended_s = max(0.0, time.monotonic() - before - WATCH_INTERVAL_S - timeouts.SUSPENDED_S)
-        for work in list(_watched):
+        for work in sorted(_watched, key=lambda work: work._since):  # later work may only wait for the oldest
             work.forgive(suspended_s)
             if work.is_late():
                 raise gpu_stalled(work.transport, work.activity)

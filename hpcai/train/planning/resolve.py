@@ -125,7 +125,7 @@ def _with_data(options: Options, origins: Origins, comm: Communicator, ranks: in
     shortened = _with(options, context)
     final = _with(shortened, comm.on_root(lambda: fine_tuning.defaults(shortened, origins, ranks, dataset)))
     if comm.rank == 0:
-        print(f"hpcai: {fine_tuning.note(final)}", file=sys.stderr)
+        log.notice(fine_tuning.note(final))
     return _with(final, {"auto_options": ()}), dataset
 
 
@@ -167,6 +167,6 @@ def _device_for_own_objects(options: Options, dataset: Dataset, ranks: int) -> d
         checks.require_own_objects(options, dataset, ranks, "cuda")
     except UsageError as error:
         checks.require_own_objects(options, dataset, ranks, "cpu")
-        print(f"hpcai: --device auto takes the CPU: {error}", file=sys.stderr)
+        log.notice(f"--device auto takes the CPU: {error}")
         return {"device": "cpu"}
     return {"device": "cuda"}

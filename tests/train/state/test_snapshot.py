@@ -95,5 +95,5 @@ def test_copies_that_do_not_end_end_the_run_with_a_line(tmp_path):
     how = {"capture_output": True, "text": True, "timeout": 200, "preexec_fn": end_with_this_process}
     done = subprocess.run(command, env=environment(**more), **how)
     assert done.returncode == 1
-    # The update of step 3 waits for the copies.
-    assert done.stderr.startswith("StallError: the GPU of rank 0 did not end step 3 within 2 s"), done.stderr
+    # The update of step 3 is late too, but only waits for the copies.
+    assert done.stderr.startswith("StallError: the GPU of rank 0 did not end the copies for a checkpoint within 2 s"), done.stderr
