@@ -43,7 +43,7 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
     training = SimpleNamespace(
         run=run,
         in_script=False,
-        options=SimpleNamespace(elastic="shrink"),
+        failures=SimpleNamespace(elastic="shrink", is_elastic=True),
         membership=Membership(None, 2),
         comm=run.comm,
         progress=SimpleNamespace(step=0, privacy=None),
