@@ -25,7 +25,7 @@ class _Unfailing:
 
     def __init__(self, file: Any):
         self._file = Path(os.devnull).open("w") if file is None else file  # noqa: SIM115 (None: it was closed)
-        self._is_stderr = self._file is sys.__stderr__
+        self._is_standard = self._file is sys.__stdout__ or self._file is sys.__stderr__
         self._timeout_s = WRITE_TIMEOUT_S
 
     def __getattr__(self, name: str) -> Any:
@@ -41,9 +41,9 @@ class _Unfailing:
 
     def _write_piece(self, piece: str) -> None:
         file = self._file
-        if self._is_stderr:  # text that stayed in its buffer would turn the program's exit code into 120
+        if self._is_standard:  # text that stayed in its buffer would turn the program's exit code into 120
             file.flush()
-            os.write(file.fileno(), piece.encode(file.encoding, "backslashreplace"))
+            os.write(file.fileno(), piece.encode(file.encoding, file.errors))
         else:
             file.write(piece)
             file.flush()

@@ -29,9 +29,10 @@ TRAINING = ["-m", "hpcai.train", "--model", "softmax", "--steps", "2", "--checkp
 @pytest.mark.slow
 @pytest.mark.parametrize("streams", [">/dev/full 2>/dev/full", ">&- 2>&-", "2>&1 | true"])
 def test_unwritable_output_does_not_end_a_program(tmp_path, streams):
+    buffered = environment(PYTHONUNBUFFERED="")
     for words, code in ((["-c", PROGRAM], 85), ([*TRAINING, str(tmp_path / "run")], 0)):
         shell = f'set -o pipefail; "$@" {streams}'
-        done = subprocess.run(["bash", "-c", shell, "bash", sys.executable, *words], env=environment(), timeout=100)
+        done = subprocess.run(["bash", "-c", shell, "bash", sys.executable, *words], env=buffered, timeout=100)
         assert done.returncode == code
     assert (tmp_path / "run" / "summary.json").exists()
 
