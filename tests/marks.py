@@ -41,7 +41,7 @@ def leave(folder):
         os.write(file, f"{ledger.first} {ledger.count} {ledger.parts}\n".encode())
         end(ledger)
 
-    parts.build_optimizer = lambda chosen, model: Optimizer("sgd", lambda params: {}, add)
+    parts.build_optimizer = lambda *arguments: Optimizer("sgd", lambda params: {}, add)
     ParameterWorker.push, Ledger.end = marked, ended
 
 
