@@ -70,7 +70,7 @@ import hpcai
 
 def make(data):
     main = sys.modules["__main__"].__spec__.name
-    with open("seen.json", "w") as file:
+    with open("joined.json" if main.endswith(".join") else "seen.json", "w") as file:
         json.dump({"argv": sys.argv, "path": sys.path, "main": main, "package": hpcai.__file__}, file)
     return hpcai.nn.mlp((64,), 10, hpcai.nn.softmax_cross_entropy(), [4])
 """

@@ -164,7 +164,7 @@ def test_a_new_rank_of_the_script_finds_the_model_and_not_the_checkout_beside_it
     finally:
         if process.poll() is None:
             end(process)
-    seen = json.loads((tmp_path / "seen.json").read_text())
+    seen = json.loads((tmp_path / "joined.json").read_text())
     assert (seen["main"], seen["package"]) == (join.__name__, str(PACKAGE / "__init__.py"))
 
 
