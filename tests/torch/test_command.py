@@ -143,7 +143,7 @@ def test_two_versions_of_pytorch_are_one_line():
     source = BEGIN + "import hpcai.torch\ntorch.__version__ = f\"2.1{os.environ['RANK']}.0\"\ndist.init_process_group()"
     code, _, err = command.run(2, program=("-c", source))
     assert code == 1
-    assert re.fullmatch("LaunchError: .* got 2.10.0 on rank 0, 2.11.0 on rank 1: activate the same .*\n", err), err
+    assert re.fullmatch("LaunchError: .* got '2.10.0' on rank 0 and '2.11.0' on rank 1; activate the same .*\n", err), err
 
 
 def test_a_program_without_a_process_group_is_told_so(tmp_path):
