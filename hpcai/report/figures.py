@@ -64,7 +64,9 @@ def times_communication(run: RunRecord) -> bool:
 def result(run: RunRecord) -> dict[str, Any]:
     """Return the final figures of a run by name; a missing figure is None."""
     tested = run.summary | (run.epochs[-1] if run.epochs else {}) | run.logged
-    steps, loss, step_ms = (run.curve(name) for name in ("step", "loss", "step_ms"))
+    steps = run.curve("step")
+    loss = run.curve("loss")
+    step_ms = run.curve("step_ms")
     throughput = run.throughput
     has_only_steps = not run.is_training and not throughput.timed_s
     return {

@@ -142,7 +142,9 @@ def _read_metrics(path: Path, wanted: Sequence[str] | None) -> tuple[dict[str, C
         columns = _columns(records, wanted)
         if len(curves.keys() | columns.keys()) > MAX_NAMES:
             raise DataError(f"expected at most {MAX_NAMES:,} names in {path}, got more; give a name to a quantity, not to a step")
-        steps, speed, step_ms = (_dense(columns.get(name), len(records)) for name in ("step", "samples_per_s", "step_ms"))
+        steps = _dense(columns.get("step"), len(records))
+        speed = _dense(columns.get("samples_per_s"), len(records))
+        step_ms = _dense(columns.get("step_ms"), len(records))
         for name, column in columns.items():
             curves[name].extend(steps[column.rows], column.values)
         totals += _throughput(speed, step_ms / 1e3, untimed=0 if lines else 1)

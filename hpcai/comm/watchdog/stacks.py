@@ -140,7 +140,9 @@ def _describe_call(frame: FrameType, inner: Any) -> str:
     array = x if isinstance(x, namespace(x).ndarray) else None
     op = values.get("op", "")
     root = values.get("root", 0)
-    text = checks.describe(kind, array, op if isinstance(op, str) else "", root if checks.is_integer(root) else 0, comm.calls)
+    op_name = op if isinstance(op, str) else ""
+    root_rank = root if checks.is_integer(root) else 0
+    text = checks.describe(kind, array, op_name, root_rank, comm.calls)
     if inner is not comm and kind not in ("split", "split_by_node"):
         text += f", now among {rank_ranges(inner.transport.ranks)} of them"
     return text

@@ -79,7 +79,10 @@ def reseeded(tree: StateNode, path: str, occasion: str, rank: int) -> StateNode:
 def summed(trees: Sequence[StateNode], like: StateNode, name: str) -> StateNode:
     """Return the sum of some trees; zeros in the form of `like` if there are none. Raises: CheckpointError."""
     total = _folded([_opened(tree, name, ()) for tree in trees], "sum", name)
-    return _closed(_zeroed(_opened(like, name, ())) if total is None else total, trees[0] if trees else like)
+    if total is None:
+        total = _zeroed(_opened(like, name, ()))
+    form = trees[0] if trees else like
+    return _closed(total, form)
 
 
 def reduced(
@@ -138,9 +141,9 @@ def _partial(value: Any) -> Any:
         return value
     is_short_float = value.dtype.kind not in "biuc" and value.itemsize < 8
     like = np.zeros((), value.dtype)
-    return PartialMerge(
-        value.astype(np.float64) if is_short_float else value, 1, like if isinstance(value, np.ndarray) else like[()]
-    )
+    widened = value.astype(np.float64) if is_short_float else value
+    form = like if isinstance(value, np.ndarray) else like[()]
+    return PartialMerge(widened, 1, form)
 
 
 def _combined(a: StateNode, b: StateNode, rule: str, path: str) -> StateNode:
