@@ -43,7 +43,7 @@ class _Unfailing:
         file = self._file
         if self._is_standard:  # text that stayed in its buffer would turn the program's exit code into 120
             file.flush()
-            os.write(file.fileno(), piece.encode(file.encoding, file.errors))
+            os.write(file.fileno(), piece.encode(file.encoding, file.errors or "strict"))
         else:
             file.write(piece)
             file.flush()
