@@ -66,7 +66,6 @@ _FOR_LOADERS: Requirements = {
     "strategy": because(strategy_of("sync", "local", "diloco"), "the ranks fetch the samples of each step together"),
     "elastic": because("never", "a failed rank takes its samples along; start again with --resume auto"),
     "spare_ranks": 0,
-    "validation": because(None, "files or a folder named validation are used for it"),
     "private": because(OFF, "loaders learn classes and a digest from the training files; give arrays x, y, x_test and y_test"),
 }
 
