@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -59,6 +59,12 @@ class Feed:
 
     def _fits(self, size: float) -> bool:
         return bool(size / self.ranks.size + self.index.sizes.max() * (self.ranks.size > 1) <= CACHE_SHARE * self.memory)
+
+    @property
+    def reserved(self) -> int:
+        """About the bytes that a rank holds between two batches: its part of the cache, or a window and the next one."""
+        size = self.index.size / self.ranks.size
+        return int(size if self.caches else min(2 * size, self.memory / 2))
 
     def default_window(self) -> int:
         """Return the number of samples to shuffle together: all if they are cached."""
@@ -166,6 +172,15 @@ class Feed:
             for block, part in zip(blocks.tolist(), np.split(ids[by_id], firsts[1:]), strict=False)
         ]
         return forms.taken(forms.joined(parts or [forms.blank(stored_columns(self.index), 0)]), np.argsort(by_id))
+
+
+def feeds_within(indexes: Sequence[SourceIndex], ranks: LoaderRanks, memory: int, cache: bool = True) -> list[Feed]:
+    """Return feeds that together keep to one limit. Each gets the memory that those before it leave. Not collective."""
+    feeds = []
+    for index in indexes:
+        feeds.append(Feed(index, ranks, memory, cache))
+        memory -= feeds[-1].reserved
+    return feeds
 
 
 def _shifts(index_starts: Array, blocks: Array) -> Array:

@@ -121,7 +121,7 @@ def loader(
         }
 
     sameness.require(ranks, ranks.on_all(checked), "the loader divides the samples among the ranks itself")
-    limit = _bytes(memory) or max(MIN_MEMORY, ranks.memory_per_rank() // 2)
+    limit = memory_limit(memory, ranks)
     options = ReadOptions(
         limit // 2,
         _names(columns),
@@ -142,6 +142,11 @@ def loader(
     for warning in feed.index.warnings if ranks.rank == 0 else ():
         warnings.warn(warning, stacklevel=2)
     return Loader(feed, decoder, int(batch), int(seed), window, bool(drop_last), int(workers))
+
+
+def memory_limit(memory: int | str | None, ranks: LoaderRanks) -> int:
+    """Return the bytes that each rank may use; see `loader`. Collective. Raises: UsageError."""
+    return _bytes(memory) or max(MIN_MEMORY, ranks.memory_per_rank() // 2)
 
 
 def splits_of(source: Any, context: int | None = None) -> list[str]:
