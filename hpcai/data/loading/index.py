@@ -72,8 +72,9 @@ class SourceIndex:
 
     shard_numbers, block_numbers: the block's shard, and its number there. rows, sizes: its samples, and about their bytes in
     memory. broken: the shards and lines that are left out. left_out: warnings about other files.
-    kept: by block, the rows that count, if not all do. fingerprint: a digest of the files' names and sizes and of the blocks'
-    lengths; files may move together to another folder or URL.
+    kept, kept_starts: the rows that count in those blocks in which not all do, and where each block's begin; see `subset`.
+    fingerprint: a hash of the files' names and sizes and of the blocks' lengths. digest: a hash of the files' content. Both stay
+    if the files move together to another folder or URL.
     """
 
     name: str
@@ -86,7 +87,9 @@ class SourceIndex:
     sizes: Array
     broken: list[Broken]
     left_out: list[str]
-    kept: dict[int, Array] = dataclasses.field(default_factory=dict)
+    digest: str = ""
+    kept: Array = dataclasses.field(default_factory=lambda: np.empty(0, np.int64))
+    kept_starts: Array = dataclasses.field(default_factory=lambda: np.empty(0, np.int64))
 
     def __post_init__(self) -> None:
         self.starts = np.concatenate([[0], np.cumsum(self.rows)])
@@ -115,7 +118,8 @@ class SourceIndex:
             }
             if wrong := {len(cells) for cells in rows.values()} - {shard.rows[number]}:
                 raise ValueError(f"expected {counted(shard.rows[number], 'sample')}, as at the start, got {wrong.pop():,}")
-            return forms.taken(rows, self.kept[block]) if block in self.kept else rows
+            kept = self._kept_rows(block)
+            return forms.taken(rows, kept) if len(kept) else rows
 
         return _attempt(self.format.storage, lambda: self.format.describe(shard, number), work, int(self.rows[block]))
 
@@ -123,22 +127,54 @@ class SourceIndex:
         """Return the place of a sample, for a message."""
         block = int(np.searchsorted(self.starts, sample, "right")) - 1
         row = sample - int(self.starts[block])
-        row = int(self.kept[block][row]) if block in self.kept else row
+        if len(kept := self._kept_rows(block)):
+            row = int(kept[row])
         return self.format.describe(self.shards[self.shard_numbers[block]], int(self.block_numbers[block]), row)
 
-    def without(self, samples: Array) -> SourceIndex:
-        """Return the index without these samples, given as sorted numbers. The others are numbered anew."""
-        assert not self.kept
+    def subset(self, samples: Array) -> SourceIndex:
+        """Return the index of these samples, given as sorted numbers. They are numbered anew. Raises: DataError for none."""
         cuts = np.searchsorted(samples, self.starts)
-        rows = self.rows - np.diff(cuts)
-        left = np.flatnonzero(rows)
-        kept = {
-            number: np.setdiff1d(np.arange(self.rows[block]), samples[cuts[block] : cuts[block + 1]] - self.starts[block])
-            for number, block in enumerate(left.tolist())
-            if rows[block] < self.rows[block]
-        }
-        arrays = {name: getattr(self, name)[left] for name in ("shard_numbers", "block_numbers", "sizes")}
-        return dataclasses.replace(self, rows=rows[left], kept=kept, **arrays)
+        return self._narrowed(np.diff(cuts), lambda block: samples[cuts[block] : cuts[block + 1]] - self.starts[block])
+
+    def without(self, samples: Array) -> SourceIndex:
+        """Return the subset of all other samples."""
+        cuts = np.searchsorted(samples, self.starts)
+
+        def others(block: int) -> Array:
+            return np.delete(np.arange(self.rows[block]), samples[cuts[block] : cuts[block + 1]] - self.starts[block])
+
+        return self._narrowed(self.rows - np.diff(cuts), others)
+
+    def of_blocks(self, blocks: Array) -> SourceIndex:
+        """Return the subset of the samples of these blocks."""
+        rows = np.zeros_like(self.rows)
+        rows[blocks] = self.rows[blocks]
+        return self._narrowed(rows, lambda block: np.arange(rows[block]))
+
+    def _narrowed(self, rows: Array, choose: Callable[[int], Array]) -> SourceIndex:
+        """Return the index with these numbers of samples by block. choose: gives those of a block that loses some."""
+        blocks = np.flatnonzero(rows)
+        kept = [self.kept[:0]]
+        for block in blocks.tolist():
+            own = self._kept_rows(block)
+            if rows[block] < self.rows[block]:
+                own = own[choose(block)] if len(own) else choose(block).astype(np.int64)
+            kept.append(own)
+        return dataclasses.replace(
+            self,
+            shard_numbers=self.shard_numbers[blocks],
+            block_numbers=self.block_numbers[blocks],
+            rows=rows[blocks],
+            sizes=np.ceil(self.sizes * (rows / self.rows)).astype(np.int64)[blocks],
+            kept=np.concatenate(kept),
+            kept_starts=np.cumsum([len(own) for own in kept]),
+        )
+
+    def _kept_rows(self, block: int) -> Array:
+        """Return the rows of a block that count; none if all do."""
+        if not len(self.kept):
+            return self.kept
+        return self.kept[self.kept_starts[block] : self.kept_starts[block + 1]]
 
 
 def _attempt(storage: Storage, place: Callable[[], str], work: Callable[[], T], samples: int | None) -> T | Broken:
@@ -176,6 +212,16 @@ def build(places: Sequence[str], options: ReadOptions, storage: Storage, ranks: 
     reader = form(storage, options)
     outcomes = unscanned if unscanned[0].rows else _scanned(reader, unscanned, mean_bytes, ranks)
     return ranks.share(lambda: _joined(name, reader, list(outcomes), left_out))
+
+
+def build_splits(places: Sequence[str], options: ReadOptions, storage: Storage, ranks: LoaderRanks) -> dict[str, SourceIndex]:
+    """Return an index for each of "train", "test" and "validation" that a source has, or else one for "all". As `build`."""
+
+    def present() -> list[str]:
+        marked = {file.split for file in table.choose(listing.list_files(places, storage), options, places[0])[1]}
+        return [split for split in listing.CHOICES if split in marked] or [listing.ALL]
+
+    return {split: build(places, options._replace(split=split), storage, ranks) for split in ranks.on_root(present)}
 
 
 def _joined(name: str, reader: FileFormat, outcomes: list[FileShard | Broken], left_out: list[str]) -> SourceIndex:
