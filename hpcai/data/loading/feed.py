@@ -101,6 +101,10 @@ class Feed:
             self._cache = store
         return self._cache
 
+    def release(self) -> None:
+        """Free the cache, which the next use reads again. All ranks call this."""
+        self._cache = None
+
     def shares(
         self, seed: int, epoch: int, window: int, start: int, stop: int, batch: int, cut: Cut, with_ids: bool
     ) -> Iterator[Share]:

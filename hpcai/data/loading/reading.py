@@ -73,6 +73,8 @@ def read_blocks(index: SourceIndex, blocks: Iterable[int]) -> Piece:
     parts, broken, size, skips = [], [], 0, index.format.options.skip_broken
     for block in blocks:
         rows, count = index.read(block), int(index.rows[block])
+        if not isinstance(rows, (dict, Broken)):
+            *_, rows = rows
         if not isinstance(rows, Broken):
             parts.append(rows | {INTACT.name: np.ones(count, np.bool_)} if skips else rows)
         elif skips:
