@@ -53,8 +53,8 @@ FIRST_READING: dict[str, Any] = {"label": None}
 
 
 def encoding_of(meta: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return how the run of a checkpoint read its data. meta: the checkpoint's; empty for no checkpoint."""
-    return (meta.get("encoding") or FIRST_READING) if meta else None
+    """Return how the run of a checkpoint read its data, for DataOptions.like. meta: the checkpoint's; empty for no checkpoint."""
+    return meta.get("inputs", {}) | (meta.get("encoding") or FIRST_READING) if meta else None
 
 
 def _known_form(identity: Mapping[str, Any]) -> Dataset | None:

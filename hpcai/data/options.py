@@ -41,7 +41,8 @@ class DataOptions(NamedTuple):
         group, time: the column whose groups stay on one side of the split, or whose latest rows are for testing.
         weight: the column with each row's weight in the training loss.
         validation_if_small: applies to a small table if `validation` is None.
-        like: the encoding of an earlier run. A table with its columns gets their kinds and categories.
+        like: the inputs and the encoding of an earlier run (see DataSpec.parse). The data get its order of columns, their kinds,
+            scales and categories, its class numbers and its target's scale.
         template: turns a conversation into text; None: a plain template.
         as_released: read conversations as earlier versions did (see `conversations.load`).
     """

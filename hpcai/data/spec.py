@@ -1,0 +1,400 @@
+"""What a model's samples are, and the one comparison by which columns and classes meet by name.
+
+A source reads its data like the earlier model (DataOptions.like). `require_match` then refuses what still differs.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from math import prod
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.text import did_you_mean, name_list, printable
+from hpcai.core.xp import Array
+from hpcai.data.dataset import Dataset
+from hpcai.data.preprocessing import is_number, label_columns, parse_integer
+from hpcai.data.table.names import list_columns, normalize_name, source_name
+from hpcai.errors import DataError, UsageError
+
+LABELS = ("label", "y", "target", "cls", "labels")
+"""The names of a column that is the label unless the user names another."""
+
+UNSCALED = {"mean": 0.0, "deviation": 1.0}
+
+
+class DataSpec(NamedTuple):
+    """The samples of a data set, or those that a trained model takes.
+
+    Attributes:
+        shape, classes, scale, shift, context, features: see Dataset. The shape is empty if a checkpoint does not state it.
+        encoding: as checkpoints store it. It names inputs by "columns" (tables), "names" (columns of numbers, with "scales" if
+            these are standardized) or "input_columns" (files).
+    """
+
+    shape: tuple[int, ...] = ()
+    classes: int = 0
+    scale: float = 1.0
+    shift: float = 0.0
+    context: int = 0
+    features: int = 0
+    encoding: Mapping[str, Any] = {}
+
+    @classmethod
+    def parse(cls, stored: Mapping[str, Any]) -> DataSpec:
+        """Return the spec of a checkpoint's inputs and encoding in one mapping, as in DataOptions.like and Restored.encoding."""
+        fields = {name: stored[name] for name in ("classes", "scale", "shift", "context", "features") if name in stored}
+        return cls(shape=tuple(stored.get("shape", ())), encoding=stored, **fields)
+
+    @classmethod
+    def of_checkpoint(cls, meta: Mapping[str, Any]) -> DataSpec:
+        """Return the spec in a manifest's `meta`."""
+        return cls.parse(meta.get("inputs", {}) | (meta.get("encoding") or {}))
+
+    @classmethod
+    def of(cls, dataset: Dataset) -> DataSpec:
+        """Return the spec of a data set."""
+        return cls.parse(dataset.inputs | (dataset.encoding or {}))
+
+    @property
+    def inputs(self) -> list[str]:
+        """The names of the columns that the model reads, in its order; empty if they have none."""
+        if columns := self.encoding.get("columns"):
+            return [*dict.fromkeys(map(source_name, columns))]
+        return list(self.encoding.get("names") or self.encoding.get("input_columns") or ())
+
+    @property
+    def columns(self) -> list[dict[str, Any]]:
+        """The named inputs as a table's encoding describes them, each number with its scale; empty without names."""
+        if "columns" in self.encoding or not self.inputs:
+            return list(self.encoding.get("columns") or ())
+        common = UNSCALED if self.scale == 1 else {"mean": -self.shift / self.scale, "deviation": 1 / self.scale}
+        scales = self.scales or [common] * len(self.inputs)
+        return [{"name": name, "kind": "number", **scale} for name, scale in zip(self.inputs, scales, strict=True)]
+
+    @property
+    def is_numeric(self) -> bool:
+        """Whether each input is one number of a sample: there are no categories, dates or hashed columns."""
+        columns = self.encoding.get("columns") or ()
+        return not self.features and all(column["kind"] == "number" and "date" not in column for column in columns)
+
+    @property
+    def scales(self) -> list[dict[str, Any]]:
+        """How each number of a sample is standardized (see preprocessing.scale_of); empty if none is."""
+        scales = list(self.encoding.get("scales", ()))
+        for column in self.encoding.get("columns") or ():
+            scales += [scale_fields(column)] * len(column.get("values", [None]))
+        return scales
+
+    @property
+    def label(self) -> dict[str, Any]:
+        """The encoding of the label (see preprocessing.Targets); empty if there is none."""
+        return self.encoding.get("label") or {}
+
+    @property
+    def target(self) -> str:
+        """The name of the label's column; empty if it has none."""
+        return str(self.label.get("name", ""))
+
+    @property
+    def class_names(self) -> list[Any]:
+        """The classes as the data write them, in the order of the model's outputs; empty if they are only numbered."""
+        return list(self.label["values"]) if self.label.get("kind") == "classes" else []
+
+    def table_encoding(self, label: str = LABELS[0]) -> dict[str, Any] | None:
+        """Return the encoding by which a table becomes this model's scaled samples; None if its inputs have no names.
+
+        label: the name of the label's column, if the model has none for it.
+        """
+        if not self.inputs:
+            return None
+        if "columns" in self.encoding:
+            return dict(self.encoding)
+        plain = {"kind": "classes", "values": [*range(self.classes)]} if self.classes else {"kind": "number", **UNSCALED}
+        return {"columns": self.columns, "label": {"name": label, **(self.label or plain)}, "missing": []}
+
+
+def scale_fields(column: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the scale in the encoding of a column or a label."""
+    return UNSCALED | {key: column[key] for key in ("mean", "deviation", "exponent") if key in column}
+
+
+def _folded(name: str) -> str:
+    return normalize_name(name).casefold()
+
+
+def _class_key(value: Any) -> Hashable:
+    """Return what remains of a class in any format: 1, 1.0, "1" and "True" are one, as are "Cat" and "cat"."""
+    text = unicodedata.normalize("NFC", str(value)).strip().casefold()
+    if not is_number(text):
+        return {"false": 0, "true": 1}.get(text, text)
+    integer = parse_integer(text)
+    return float(text) if integer is None else integer
+
+
+def _positions(wanted: Sequence[Any], present: Sequence[Any], key: Callable[[Any], Hashable]) -> list[int]:
+    """Return where each wanted value is present, or -1: as it is, else by a key that is unique on both sides."""
+    exact = {value: position for position, value in enumerate(present)}
+    positions = [exact.get(value, -1) for value in wanted]
+    seeking = defaultdict(list)
+    for i, position in enumerate(positions):
+        if position < 0:
+            seeking[key(wanted[i])].append(i)
+    if not seeking:
+        return positions
+    free = defaultdict(list)
+    for position in set(range(len(present))) - set(positions):
+        free[key(present[position])].append(position)
+    for shared, indices in seeking.items():
+        if len(indices) == len(free[shared]) == 1:
+            positions[indices[0]] = free[shared][0]
+    return positions
+
+
+def column_positions(wanted: Sequence[str], present: Sequence[str]) -> list[int]:
+    """Return the position of each wanted column among those present, or -1. See `match_columns`."""
+    return _positions(wanted, present, _folded)
+
+
+def class_positions(wanted: Sequence[Any], present: Sequence[Any]) -> list[int]:
+    """Return the position of each wanted class among those present, or -1. See `class_numbers`."""
+    return _positions(wanted, present, _class_key)
+
+
+def _unmatched(wanted: Sequence[Any], positions: Sequence[int]) -> list[Any]:
+    return [value for value, position in zip(wanted, positions, strict=True) if position < 0]
+
+
+def _listed(values: Iterable[Any]) -> str:
+    return name_list([str(value) for value in values])
+
+
+def match_columns(wanted: Sequence[str], present: Sequence[str], where: str) -> list[str]:
+    """Return the present name of each wanted column: the same, else the only one that differs just in case.
+
+    Raises: DataError that names the columns that are missing, or one that is present twice.
+
+    >>> match_columns(["a", "b"], ["id", "B", "a"], "x")
+    ['a', 'B']
+    """
+    positions = column_positions(wanted, present)
+    if missing := _unmatched(wanted, positions):
+        others = f" (nor {name_list(missing[1:])})" if missing[1:] else ""
+        raise DataError(
+            f"{where} has no column {printable(missing[0])!r}{others}, which the model was trained on; "
+            f"its columns are {list_columns(present)}"
+        )
+    matched = {present[position]: position for position in positions}
+    for position, name in enumerate(present):
+        if matched.get(name, position) != position:
+            raise DataError(f"{where} has two columns {printable(name)!r}; rename the one that training did not have")
+    return [present[position] for position in positions]
+
+
+def class_numbers(model_classes: Sequence[Any], data_classes: Sequence[Any], where: str) -> Array:
+    """Return the model's number for each of the data's different classes, as i64. Raises: DataError for one that it lacks.
+
+    >>> class_numbers(["7", "ant", "bee"], ["Bee", 7.0], "y").tolist()
+    [2, 0]
+    """
+    numbers = class_positions(data_classes, model_classes)
+    if unknown := _unmatched(data_classes, numbers):
+        raise DataError(f"{where}: {printable(str(unknown[0]))!r} is none of the model's classes ({_listed(model_classes)})")
+    return np.array(numbers, np.int64)
+
+
+def classes_like(model: DataSpec, data_classes: Sequence[Any]) -> list[Any]:
+    """Return the classes of a run that starts from a model. Shared classes keep their numbers, and new ones take those of the
+    classes that the data lack. Wholly other classes stay as they are.
+
+    >>> model = DataSpec.parse({"label": {"kind": "classes", "values": ["cat", "bee", "ant"]}})
+    >>> classes_like(model, ["ant", "cat"]), classes_like(model, ["ant", "cat", "dog"]), classes_like(model, [1, 2])
+    (['cat', 'bee', 'ant'], ['cat', 'dog', 'ant'], [1, 2])
+    """
+    classes = model.class_names or [*range(model.classes)]
+    numbers = class_positions(data_classes, classes)
+    new = _unmatched(data_classes, numbers)
+    if len(new) == len(data_classes) or (new and not model.class_names):
+        return list(data_classes)
+    if len(data_classes) >= len(classes):  # no class is only the model's, so all can have the data's spelling
+        spelling = dict(zip(numbers, data_classes, strict=True))
+        classes = [spelling.get(number, name) for number, name in enumerate(classes)]
+    free = sorted(set(range(len(classes))) - set(numbers))
+    for number, name in zip(free, new, strict=False):
+        classes[number] = name
+    classes += new[len(free) :]
+    return [*map(str, classes)] if any(isinstance(name, str) for name in classes) else classes
+
+
+class ChosenLabel(NamedTuple):
+    """The label's column, and notes for the user if another could have been meant."""
+
+    name: str
+    notes: tuple[str, ...] = ()
+
+
+def choose_label(names: Sequence[str], asked: str | None, where: str) -> ChosenLabel:
+    """Return the column that was asked for, else the only one of LABELS, else the one called label; all up to case.
+
+    Raises: UsageError that asks for --label-column.
+
+    >>> choose_label(["a", "Target"], None, "data").name
+    'Target'
+    """
+    advice = "name the label with --label-column"
+    if asked:
+        [position] = column_positions([asked], names)
+        if position < 0:
+            hint = did_you_mean(asked, names[:1000])
+            raise UsageError(f"{where}: expected a column {printable(asked)!r}{hint}, got {list_columns(names)}; {advice}")
+        return ChosenLabel(names[position])
+    candidates = [name for name in names if _folded(name) in LABELS]
+    if not candidates:
+        raise UsageError(f"{where}: expected a column named {' or '.join(LABELS)}, got {list_columns(names)}; {advice}")
+    if len(candidates) == 1:
+        return ChosenLabel(candidates[0])
+    [position] = column_positions(LABELS[:1], candidates)
+    if position < 0:
+        raise UsageError(f"{where}: expected one column that may be the label, got {name_list(candidates)}; {advice}")
+    label = candidates.pop(position)
+    return ChosenLabel(label, (f"the label is the column {label!r}, not {name_list(candidates)}; --label-column names another",))
+
+
+def require_match(model: DataSpec, data: DataSpec, where: str, transfer: bool = False) -> list[str]:
+    """Raise DataError unless a model's inputs and outputs mean in these data what they meant in its training.
+
+    Args:
+        where: names the model in messages.
+        transfer: whether the model is trained further, so that it may learn other classes, another target or wholly other
+            columns. Its parameters then decide which shapes fit.
+    Returns: warnings about what is transferred or cannot be checked.
+    """
+    warnings = []
+    for compare in (_compare_inputs, _compare_classes, _compare_targets, _compare_forms):
+        difference = compare(model, data)
+        if difference is None:
+            continue
+        if not difference.is_unknown and not (transfer and difference.can_be_learned):
+            raise DataError(f"{where} {difference.text}")
+        if compare is not _compare_forms:
+            warnings.append(f"{where} {difference.text}")
+    return warnings
+
+
+class _Mismatch(NamedTuple):
+    """text: follows the model's name. can_be_learned: by further training. is_unknown: one side has no names to compare."""
+
+    text: str
+    can_be_learned: bool = False
+    is_unknown: bool = False
+
+
+def _compare_forms(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    for key in ("shape", "classes", "context", "features"):
+        expected = model.encoding.get(key)
+        actual = data.encoding.get(key)
+        if expected is not None and expected != actual:
+            return _Mismatch(f"was trained on data with {key} {expected}, but this run has {key} {actual}", can_be_learned=True)
+    return None
+
+
+def _compare_inputs(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    if model.inputs and data.inputs:
+        return _compare_columns(model, data)
+    if not model.shape or (model.scales and prod(model.shape) != prod(data.shape)):
+        return None  # nothing is known, or the shapes are the difference
+    if _scaling(model) != _scaling(data):
+        text = f"was trained on inputs with {_describe_scaling(model)}, but this run's have others: {_describe_scaling(data)}"
+        return _Mismatch(f"{text}; give numbers of the same scale and type", can_be_learned=True)
+    if model.inputs:
+        text = f"was trained on the columns {name_list(model.inputs)}; this run's have no names, and are taken in that order"
+        return _Mismatch(text, is_unknown=True)
+    if data.inputs:
+        return _Mismatch(f"has no names for its inputs; it gets {name_list(data.inputs)} in this order", is_unknown=True)
+    return None
+
+
+def _scaling(spec: DataSpec) -> tuple[Any, ...]:
+    is_standardized = any(scale != UNSCALED for scale in spec.scales)
+    return spec.scale, spec.shift, spec.scales if is_standardized else None
+
+
+def _describe_scaling(spec: DataSpec) -> str:
+    return "scales for each column" if spec.scales else f"scale {spec.scale:.6g} and shift {spec.shift:.6g}"
+
+
+def _compare_columns(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    positions = column_positions(model.inputs, data.inputs)
+    both = f"was trained on the columns {name_list(model.inputs)}, but this run has {name_list(data.inputs)}"
+    if max(positions) < 0:
+        return _Mismatch(f"{both}; give the same names to columns that mean the same", can_be_learned=True)
+    if missing := _unmatched(model.inputs, positions):
+        return _Mismatch(f"{both}, without {name_list(missing)}; add or rename these")
+    if extra := _unmatched(data.inputs, column_positions(data.inputs, model.inputs)):
+        return _Mismatch(f"{both}; leave out {name_list(extra)}")
+    expected = _meanings(model)
+    actual = _meanings(data)
+    for name, meaning, position in zip(model.inputs, expected, positions, strict=True):
+        if meaning != actual[position]:
+            text = f"read the column {printable(name)!r} as {_describe(meaning)}, but this run as {_describe(actual[position])}"
+            return _Mismatch(f"{text}; give the table itself as data, without options that change this column")
+    if positions != sorted(positions) and not model.features:  # a hashed feature's place follows from its name
+        return _Mismatch(f"{both}; give them in the model's order")
+    return None
+
+
+def _meanings(spec: DataSpec) -> list[list[dict[str, Any]]]:
+    """Return for each input what decides its features. How a file spells numbers and dates does not."""
+    meanings = defaultdict(list)
+    for column in spec.columns:
+        keys = ("kind", "part", "values", "mean", "deviation", "exponent")
+        meanings[source_name(column)].append({key: column[key] for key in keys if key in column})
+    return [*meanings.values()]
+
+
+def _describe(parts: Sequence[Mapping[str, Any]]) -> str:
+    """Return the encoding of a column or a label in words."""
+    if "values" in parts[0]:
+        return f"the categories {_listed(parts[0]['values'])}"
+    if "mean" not in parts[0]:
+        return "hashed categories"
+    return ", ".join(f"{part.get('part', 'numbers')} with mean {part['mean']:g} and std {part['deviation']:g}" for part in parts)
+
+
+def _compare_classes(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    if not (model.classes and data.classes and (model.class_names or data.class_names)):
+        return None
+    expected = model.class_names or [*range(model.classes)]
+    actual = data.class_names or [*range(data.classes)]
+    numbers = class_positions(actual, expected)
+    if numbers == [*range(len(actual))]:
+        return None
+    both = f"has the classes {_listed(expected)}, but this run has {_listed(actual)}"
+    if data.classes > model.classes and not model.encoding.get("own_model"):
+        return _Mismatch(f"{both}; its {model.classes:,} outputs are too few for {_listed(_unmatched(actual, numbers))}")
+    if not model.class_names or not data.class_names:
+        return _Mismatch(f"{both}, which are taken in this order", is_unknown=True)
+    if any(number not in (-1, position) for position, number in enumerate(numbers)):
+        return _Mismatch(f"{both}; give them in the model's order")
+    return _Mismatch(f"{both}: it has not learned {_listed(_unmatched(actual, numbers))}", can_be_learned=True)
+
+
+def _compare_targets(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    if model.classes or data.classes or not model.shape:
+        return None
+    expected = label_columns(model.label)
+    actual = label_columns(data.label)
+    if model.target and data.target:
+        positions = column_positions([column["name"] for column in actual], [column["name"] for column in expected])
+        if positions != [*range(len(expected))]:
+            is_in_place = all(position in (-1, i) for i, position in enumerate(positions))
+            text = f"predicts {printable(model.target)}, but this run {printable(data.target)}; see --label-column"
+            return _Mismatch(text, can_be_learned=is_in_place)
+    for before, now in zip(map(scale_fields, expected), map(scale_fields, actual), strict=False):
+        if before != now:
+            text = f"predicts {_describe([before])}, but this run's targets count as {_describe([now])}"
+            return _Mismatch(text, can_be_learned=not (model.label and data.label))
+    return None
