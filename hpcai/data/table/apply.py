@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -22,7 +22,7 @@ from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import DecimalMark, Guess
 from hpcai.data.table.layout import CHECKED_TOTAL, RowBlock
-from hpcai.data.table.names import find_columns, list_columns, source_name
+from hpcai.data.table.names import find_columns, list_columns, match_names, normalize_name, source_name
 from hpcai.errors import DataError
 
 Encoding = Mapping[str, Any]
@@ -32,22 +32,50 @@ SKIP_LABELS = "leave labels unread (--no-labels, in Python labels=False)"
 """Advice for rows to be predicted whose labels are missing or unknown to the model."""
 
 
-class RowEncoder(NamedTuple):
-    """Reads cells as training did.
+Where = Callable[[int, str], str]
+"""where(row, column) names a cell in a message."""
 
-    Attributes:
-        notations: of the columns whose notation differs from that in training.
-        where: where(row, column) names a cell in a message.
+Unseen = dict[str, list[str]]
+"""By column, the values that training did not see."""
+
+
+def _in_batch(row: int, column: str) -> str:
+    return f"column {printable(column)!r}, row {row + 1}"
+
+
+class RowEncoder:
+    """Reads columns, which are cells or numpy arrays, as training did.
+
+    notations: of the columns whose notation differs from that in training.
     """
 
-    encoding: Encoding
-    where: Callable[[int, str], str]
-    notations: Mapping[str, Notation] = {}
+    def __init__(self, encoding: Encoding, notations: Mapping[str, Notation] = {}):
+        self.encoding = encoding
+        self.notations = notations
+        self.missing = encoding.get("missing", ())
+        self.numeric = [column for column in encoding["columns"] if column["kind"] == "number"]
+        self.categorical = [column for column in encoding["columns"] if column["kind"] == "categories"]
+        self.scale = scale_of(self.numeric)
 
-    def values(self, column: Encoding, column_cells: Cells) -> Array:
+    def features(self, by_name: Mapping[str, Cells], rows: int, where: Where) -> tuple[Callable[[Any], Array], Unseen]:
+        """Return a function that gives the model's inputs for an index of rows, and the unseen values. Raises: DataError."""
+        raw = self.numbers(by_name, rows, where)
+        z = self.scale.apply(raw)
+        is_near = np.abs(z) < MAX_DEVIATIONS
+        if not is_near.all():
+            row, column = np.argwhere(~is_near)[0]
+            cell = where(int(row), source_name(self.numeric[column]))
+            raise DataError(f"{cell}: {raw[row, column]} is beyond any scale of the training rows")
+        if "hash_bits" in self.encoding:
+            return self.hashed(by_name, z).__getitem__, {}
+        features, width, unseen = self.one_hot(by_name)
+        return lambda index: with_one_hot(z[index], [column[index] for column in features], width, np.float32), unseen
+
+    def values(self, column: Encoding, column_cells: Cells, where: Where) -> Array:
         """Return the numbers, or the seconds of the dates, of a column; NaN where a cell is missing. Raises: DataError."""
-        name, is_date = source_name(column), "date" in column or column["kind"] == "date"
-        notation = self.notations.get(name) or Notation.of(column, self.encoding.get("missing", ()))
+        name = source_name(column)
+        is_date = "date" in column or column["kind"] == "date"
+        notation = self.notations.get(name) or Notation.of(column, self.missing)
         values, invalid = (cells.dates if is_date else cells.numbers)(column_cells, notation)
         if invalid.any():
             row = int(invalid.argmax())
@@ -58,29 +86,42 @@ class RowEncoder(NamedTuple):
             )
             actual = quote_cell(cells.cell_at(column_cells, row))
             raise DataError(
-                f"{self.where(row, name)}: expected {expected}{', as in training' * (not is_date)}, got {actual}; correct it"
+                f"{where(row, name)}: expected {expected}{', as in training' * (not is_date)}, got {actual}; correct it"
             )
         if notation.unit == "%" and "mean" in column:  # a spreadsheet saves 46% as 0.46, but a person may write 46
             is_far = np.abs(values - column["mean"]) > 10 * column["deviation"] + abs(column["mean"])
             if len(rows := np.flatnonzero(is_far & ~cells.matches(column_cells, "%"))):
                 row, number = int(rows[0]), values[rows[0]]
                 raise DataError(
-                    f"{self.where(row, name)}: expected a percentage, got {number:g}; write {number:g}% or {number / 100:g}"
+                    f"{where(row, name)}: expected a percentage, got {number:g}; write {number:g}% or {number / 100:g}"
                 )
         return values
 
-    def numbers(self, by_name: Mapping[str, Cells], rows: int) -> Array:
+    def numbers(self, by_name: Mapping[str, Cells], rows: int, where: Where) -> Array:
         """Return the numeric features before scaling, (rows, columns) f64. Raises: DataError."""
-        numeric = [column for column in self.encoding["columns"] if column["kind"] == "number"]
-        x, name, values = np.empty((rows, len(numeric))), "", np.empty(0)
-        for i, column in enumerate(numeric):
-            if name != source_name(column):  # the parts of a date are neighbours
-                name = source_name(column)
-                values = self.values(column, by_name[name])
-            x[:, i] = cells.date_part(values, column["part"]) if "date" in column else values
+        x = np.empty((rows, len(self.numeric)))
+        seconds = dict[str, Array]()
+        copied = list[int]()
+        for i, column in enumerate(self.numeric):
+            name = source_name(column)
+            source = by_name[name]
+            if "date" in column:
+                if name not in seconds:
+                    seconds[name] = self.values(column, _as_cells(source), where)
+                x[:, i] = cells.date_part(seconds[name], column["part"])
+            elif isinstance(source, np.ndarray) and source.dtype.kind in "buif" and "unit" not in column:
+                x[:, i] = source
+                copied.append(i)
+            else:
+                x[:, i] = self.values(column, _as_cells(source), where)
+        x[:, copied], infinite = cells.finite_numbers(x[:, copied], self.missing)
+        if infinite.any():
+            row, position = np.argwhere(infinite)[0]
+            cell = where(int(row), self.numeric[copied[position]]["name"])
+            raise DataError(f"{cell}: expected a number, as in training, got infinity; correct it")
         if "impute" not in self.encoding and len(gaps := np.argwhere(np.isnan(x))):
             raise DataError(
-                f"{self.where(int(gaps[0, 0]), source_name(numeric[gaps[0, 1]]))}: expected a number, got a missing value; "
+                f"{where(int(gaps[0, 0]), source_name(self.numeric[gaps[0, 1]]))}: expected a number, got a missing value; "
                 "fill it, leave its row out, or train with --impute mean"
             )
         return x
@@ -89,43 +130,45 @@ class RowEncoder(NamedTuple):
         """Return, for each categorical column, the feature of each row or -1; the number of all features; and by column the
         values that training did not see.
         """
-        features, unseen = list[Array](), dict[str, list[str]]()
-        width = sum(column["kind"] == "number" for column in self.encoding["columns"])
-        for column in self.encoding["columns"]:
-            if column["kind"] == "categories":
-                codes, values = cells.texts(by_name[column["name"]])
-                index = cells.match(values, column["values"], self.encoding.get("missing", ()))
-                features.append(np.where(index < 0, -1, width + index)[codes])
-                width += len(column["values"])
-                if (index < 0).any() and "rare" not in column:
-                    unseen[column["name"]] = sorted(values[code] for code in np.flatnonzero(index < 0))
+        features = list[Array]()
+        unseen = Unseen()
+        width = len(self.numeric)
+        for column in self.categorical:
+            codes, values = cells.texts(_as_cells(by_name[column["name"]]))
+            index = cells.match(values, column["values"], self.missing)
+            features.append(np.where(index < 0, -1, width + index)[codes])
+            width += len(column["values"])
+            if (index < 0).any() and "rare" not in column:
+                unseen[column["name"]] = sorted(values[code] for code in np.flatnonzero(index < 0))
         return features, width, unseen
 
     def hashed(self, by_name: Mapping[str, Cells], z: Array) -> Array:
         """Return the sparse cells of the rows. z: their standardised numbers."""
-        is_raw, missing = "missing" not in self.encoding, self.encoding.get("missing", ())
-        numeric = [column["name"] for column in self.encoding["columns"] if column["kind"] == "number"]
+        is_raw = "missing" not in self.encoding
+        numeric = [column["name"] for column in self.numeric]
         keys = {}
         for column in self.encoding["columns"]:
             if column["kind"] == "hashed":
                 name = column["name"]
-                texts = cells.texts(by_name[name]) if is_raw else cells.categories(by_name[name], missing)
+                source = _as_cells(by_name[name])
+                texts = cells.texts(source) if is_raw else cells.categories(source, self.missing)
                 keys[name] = featurize.hashed_keys(texts, column, is_raw)
         return featurize.hashed_cells(z, numeric, keys, self.encoding["hash_bits"])
 
-    def targets(self, by_name: Mapping[str, Cells]) -> tuple[Array, Array]:
+    def targets(self, by_name: Mapping[str, Cells], where: Where) -> tuple[Array, Array]:
         """Return the encoded labels, and whether each row has one. Raises: DataError for a label that the model cannot give."""
         label = self.encoding["label"]
         if label["kind"] != "classes":
-            values = np.stack([self.values(column, by_name[column["name"]]) for column in label_columns(label)], 1)
+            values = np.stack([self.values(column, by_name[column["name"]], where) for column in label_columns(label)], 1)
             return encoded(np.nan_to_num(values), label), ~np.isnan(values).any(1)
         coded = cells.texts(by_name[label["name"]])
         index = self._classes(label, coded)
-        is_missing = np.array([not cells.meaning(value, self.encoding.get("missing", ())) for value in coded.values], bool)
+        is_missing = np.array([not cells.meaning(value, self.missing) for value in coded.values], bool)
         if len(unknown := np.flatnonzero((index < 0) & ~is_missing)):
-            where, classes = self.where(int(np.argmax(coded.codes == unknown[0])), label["name"]), [*map(str, label["values"])]
+            cell = where(int(np.argmax(coded.codes == unknown[0])), label["name"])
+            classes = [*map(str, label["values"])]
             raise DataError(
-                f"{where}: {quote_cell(coded.values[unknown[0]])} is none of the model's classes ({list_columns(classes[:5])}"
+                f"{cell}: {quote_cell(coded.values[unknown[0]])} is none of the model's classes ({list_columns(classes[:5])}"
                 f"{', ...' * (len(classes) > 5)}); correct it, or {SKIP_LABELS}"
             )
         return index[coded.codes], (index >= 0)[coded.codes]
@@ -136,7 +179,7 @@ class RowEncoder(NamedTuple):
         if any(isinstance(value, str) for value in known):
             is_absent = np.array([value not in known and not cells.meaning(value) for value in coded.values], bool)
             return np.where(is_absent, -1, cells.match(coded.values, [*map(str, known)]))
-        notation = self.notations.get(label["name"]) or Notation.of(label, self.encoding.get("missing", ()))
+        notation = self.notations.get(label["name"]) or Notation.of(label, self.missing)
         numbers = cells.numbers(cells.from_objects(coded.values), notation).values.tolist()
         exact = [
             parse_integer(text) if abs(number) >= MAX_EXACT else None for text, number in zip(coded.values, numbers, strict=True)
@@ -149,6 +192,57 @@ class RowEncoder(NamedTuple):
             ],
             np.int64,
         )
+
+
+def _as_cells(column: Any) -> Cells:
+    return cells.from_array(column) if isinstance(column, np.ndarray) else column
+
+
+def source_columns(encoding: Encoding, names: Collection[str]) -> dict[str, str]:
+    """Return, for each column of an encoding, which of a batch's columns holds it: address holds address.city.
+
+    Raises: DataError that names a missing column.
+    """
+    written = {normalize_name(name): name for name in names}
+    wanted = dict.fromkeys(map(source_name, encoding["columns"]))
+    found = match_names(wanted, written)
+    for column in wanted:
+        if column not in found:
+            parents = [name for name in written if name not in wanted and column.startswith(f"{name}.")]
+            if not parents:
+                raise _no_column("the table", column, [*names])
+            found[column] = max(parents, key=len)
+    return {column: written[found[column]] for column in wanted}
+
+
+def _no_column(table: str, column: str, names: Sequence[str]) -> DataError:
+    return DataError(
+        f"{table} has no column {printable(column)!r}, which the model was trained on; its columns are {list_columns(names)}"
+    )
+
+
+def feature_encoder(encoding: Encoding) -> Callable[[Mapping[str, Array]], tuple[Array, Unseen]]:
+    """Return a function from a batch of numpy columns to the model's inputs and the unseen values. It raises DataError."""
+    encoder = RowEncoder(encoding)
+
+    @cache
+    def find(names: tuple[str, ...]) -> tuple[dict[str, str], list[str]]:
+        sources = source_columns(encoding, names)
+        return sources, [column for column, name in sources.items() if column.startswith(f"{normalize_name(name)}.")]
+
+    def encode(batch: Mapping[str, Array]) -> tuple[Array, Unseen]:
+        sources, nested = find(tuple(batch))
+        by_name = {column: batch[name] for column, name in sources.items()}
+        rows = len(next(iter(by_name.values())))
+        fields = formats.flat_arrays({sources[column]: by_name[column] for column in nested})
+        for column in nested:
+            if by_name[column].dtype != object:
+                raise _no_column("the table", column, [*batch])
+            by_name[column] = fields.get(column, np.full(rows, None))
+        take, unseen = encoder.features(by_name, rows, _in_batch)
+        return take(slice(None)), unseen
+
+    return encode
 
 
 class Table:
@@ -186,10 +280,7 @@ class Table:
         self.labels = labels if labelled and all(label in self.position for label in labels) else []
         for column in (*self.features, *self.labels, *split):
             if column not in self.position:
-                raise DataError(
-                    f"{self.table.name} has no column {printable(column)!r}, which the model was trained on; "
-                    f"its columns are {list_columns(names)}"
-                )
+                raise _no_column(self.table.name, column, names)
             if self.table.header.names.count(column) > 1 and column not in encoding.get("repeated", ()):
                 raise DataError(
                     f"{self.table.name} has two columns {printable(column)!r}; rename the one that training did not have"
@@ -201,6 +292,7 @@ class Table:
         head, _ = columns.read_head(self.table, {*self.features, *self.labels, *split, *self.kept}, 1)
         self.no_rows = {column: cells.kept(head[column][:0]) for column in self.kept}
         self.notations = self._notations(head, decimal)
+        self.encoder = RowEncoder(encoding, self.notations)
 
     def _notations(self, head: Mapping[str, Cells], decimal: str) -> dict[str, Notation]:
         """Return how this table spells numbers and dates: a program that saved it again may have changed that."""
@@ -233,22 +325,22 @@ class Table:
             numbers = selected[np.searchsorted(selected, begin) : np.searchsorted(selected, end)]
             yield partial(self._read, read, numbers, int(begin))
 
-    def _encoder(self, block: RowBlock) -> tuple[RowEncoder, dict[str, Cells]]:
+    def _cells(self, block: RowBlock) -> tuple[Where, dict[str, Cells]]:
         def where(row: int, column: str) -> str:
             return f"{self.table.name} {block.locate(row)}, column {printable(column)!r}"
 
-        return RowEncoder(self.encoding, where, self.notations), dict(zip(self.position, block.columns, strict=True))
+        return where, dict(zip(self.position, block.columns, strict=True))
 
     def _selected_rows(self) -> tuple[list[int], Array]:
         """Return the length of each block, and the sorted numbers of the labelled rows that training took for the subset."""
         split, lengths, present, keys = self.encoding.get("split"), list[int](), list[Array](), list[Any]()
         for read in self.table.blocks():
-            encoder, by_name = self._encoder(block := read())
+            where, by_name = self._cells(block := read())
             lengths.append(block.rows)
-            present.append(encoder.targets(by_name)[1] if self.labels else np.ones(block.rows, bool))
+            present.append(self.encoder.targets(by_name, where)[1] if self.labels else np.ones(block.rows, bool))
             if split:
                 column = by_name[split["name"]]
-                keys.append(cells.compacted(column) if split["by"] == "group" else encoder.values(split, column))
+                keys.append(cells.compacted(column) if split["by"] == "group" else self.encoder.values(split, column, where))
         by = None
         if split and split["by"] == "group":
             by = splits.group_keys(split["name"], cells.texts(cells.joined(keys)))
@@ -260,28 +352,15 @@ class Table:
     def _read(self, read: Callable[[], RowBlock], numbers: Array | None = None, begin: int = 0) -> Chunk:
         """Read a block, or its rows with these numbers. begin: the number of the block's first row."""
         block = read() if numbers is None else read().select(numbers - begin)
-        encoder, by_name = self._encoder(block)
-        numeric = [column for column in self.encoding["columns"] if column["kind"] == "number"]
-        raw = encoder.numbers(by_name, block.rows)
-        z = scale_of(numeric).apply(raw)
-        if len(far := np.argwhere(~(np.abs(z) < MAX_DEVIATIONS))):
-            row, column = far[0]
-            where = encoder.where(int(row), source_name(numeric[column]))
-            raise DataError(f"{where}: {raw[row, column]} is beyond any scale of the training rows")
-        target, present = encoder.targets(by_name) if self.labels else (None, np.ones(0, bool))
+        where, by_name = self._cells(block)
+        inputs, unseen = self.encoder.features(by_name, block.rows, where)
+        target, present = self.encoder.targets(by_name, where) if self.labels else (None, np.ones(0, bool))
         if not present.all():
-            where = encoder.where(int(present.argmin()), ",".join(self.labels))
-            raise DataError(f"{where}: a row has no label; leave it out, or {SKIP_LABELS}")
-        features, width, unseen = encoder.one_hot(by_name)
-        sparse = encoder.hashed(by_name, z) if "hash_bits" in self.encoding else None
+            cell = where(int(present.argmin()), ",".join(self.labels))
+            raise DataError(f"{cell}: a row has no label; leave it out, or {SKIP_LABELS}")
 
         def take(index: Array) -> tuple[Array, Array | None]:
-            x = (
-                with_one_hot(z[index], [column[index] for column in features], width, np.float32)
-                if sparse is None
-                else sparse[index]
-            )
-            return x, None if target is None else target[index]
+            return inputs(index), None if target is None else target[index]
 
         kept = {name: cells.kept(by_name[name]) for name in self.kept}
         return Chunk(block.rows, take, unseen, numbers, kept, block.notes)
@@ -337,12 +416,14 @@ def request_rows(
     """Return the arrays of a request to the server as rows of features before scaling, and the unseen values. Raises:
     DataError.
     """
-    encoder = RowEncoder(encoding, lambda row, column: f"column {printable(column)!r}, row {row + 1}")
+    encoder = RowEncoder(encoding)
     by_name = {name: cells.from_array(array.reshape(-1)) for name, array in inputs.items()}
     features, width, unseen = encoder.one_hot(by_name)
     if only_unseen:
         return np.empty((0, width)), unseen
-    return with_one_hot(encoder.numbers(by_name, next(iter(inputs.values())).size), features, width, np.float64), unseen
+    return with_one_hot(
+        encoder.numbers(by_name, next(iter(inputs.values())).size, _in_batch), features, width, np.float64
+    ), unseen
 
 
 def frame_chunk(name: str, frame: Any, encoding: Encoding, labelled: bool = True) -> Chunk:

@@ -229,12 +229,16 @@ def numbers_and_units(cells: Cells, notation: Notation) -> tuple[ParsedCells, Ce
         if floats is None:
             floats, units = _decorated_numbers(texts, notation.decimal)
             invalid = _mask(floats.is_null())
-    values = floats.to_numpy(zero_copy_only=False)
-    if declared := [float(mark) for mark in notation.missing if is_number(mark)]:
+    values, infinite = finite_numbers(floats.to_numpy(zero_copy_only=False), notation.missing)
+    return ParsedCells(values, invalid | infinite), units
+
+
+def finite_numbers(values: Array, missing: Collection[str]) -> ParsedCells:
+    """Return f64 values with NaN for those that are declared `missing`, and for infinite ones, which are invalid."""
+    if declared := [float(mark) for mark in missing if is_number(mark)]:
         values = np.where(np.isin(values, declared), np.nan, values)
-    if (infinite := np.isinf(values)).any():
-        values, invalid = np.where(infinite, np.nan, values), invalid | infinite
-    return ParsedCells(values, invalid), units
+    infinite = np.isinf(values)
+    return ParsedCells(np.where(infinite, np.nan, values) if infinite.any() else values, infinite)
 
 
 def _plain_numbers(texts: Cells, decimal: str) -> Cells | None:

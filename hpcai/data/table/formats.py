@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from hpcai.core.memory import available
 from hpcai.core.text import counted, name_list, printable
+from hpcai.core.xp import Array
 from hpcai.data import files
 from hpcai.data.table import cells, csv_text, layout
 from hpcai.data.table.cells import Cells
@@ -173,6 +174,24 @@ def _row_name(first: int, row: int) -> str:
 def open_frame(name: str, frame: Any, reading: TableReading, only: Collection[str] | None = None) -> OpenTable:
     """Open a DataFrame of pandas or polars, or an Arrow table. Its index is no column. only: the columns to convert."""
     return _in_memory(name, *_frame_columns(frame, only))._replace(rows=reading.rows, totals_by_name=reading.totals_by_name)
+
+
+def open_arrays(name: str, arrays: Mapping[str, Array]) -> OpenTable:
+    """Open numpy columns, each (rows,). Every row is one of data."""
+    return _in_memory(name, [*arrays], [cells.from_array(array) for array in arrays.values()])._replace(rows="all")
+
+
+def flat_arrays(batch: Mapping[str, Array]) -> dict[str, Array]:
+    """Return numpy columns by their names in a table. A column of dicts gives columns such as address.city."""
+    flat = {}
+    for name, array in batch.items():
+        if array.dtype == object and any(isinstance(cell, dict) for cell in array):
+            rows = [dict(_flattened({name: cell})) if cell is not None else {} for cell in array]
+            for key in dict.fromkeys(key for row in rows for key in row):
+                flat[normalize_name(key)] = np.fromiter((row.get(key) for row in rows), object, len(rows))
+        else:
+            flat[normalize_name(name)] = array
+    return flat
 
 
 def _frame_columns(frame: Any, only: Collection[str] | None = None) -> tuple[list[str], list[Cells]]:

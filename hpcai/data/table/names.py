@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from hpcai.core.text import printable
@@ -46,6 +46,32 @@ def unique_names(names: Sequence[str]) -> list[str]:
         taken.add(candidate)
         unique.append(candidate)
     return unique
+
+
+def match_names(wanted: Iterable[str], names: Collection[str]) -> dict[str, str]:
+    """Return the column for each wanted name that has one: that of this name, else the only one that differs in case.
+
+    >>> match_names(["price", "x", "X", "id"], ["PRICE", "x", "Id", "ID"])
+    {'x': 'x', 'price': 'PRICE'}
+    """
+    wanted = dict.fromkeys(wanted)
+    matches = {name: name for name in names if name in wanted}
+    absent = [name for name in wanted if name not in matches]
+    if not absent:
+        return matches
+    candidates = group_by(str.casefold, (name for name in names if name not in matches))
+    for key, seekers in group_by(str.casefold, absent).items():
+        if len(seekers) == len(candidates.get(key, ())) == 1:
+            matches[seekers[0]] = candidates[key][0]
+    return matches
+
+
+def group_by(key: Callable[[str], str], names: Iterable[str]) -> dict[str, list[str]]:
+    """Return the names that have each key."""
+    groups = dict[str, list[str]]()
+    for name in names:
+        groups.setdefault(key(name), []).append(name)
+    return groups
 
 
 def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str], list[str]]:

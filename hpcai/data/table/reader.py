@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -111,8 +111,7 @@ def table_dataset(
     """
     roles = find_roles(table, options)
     options = _with_label_kind(options, roles)
-    if options.missing is None and roles.like and roles.like.get("missing"):
-        options = options._replace(missing=roles.like["missing"])
+    options = _with_earlier_marks(options, roles)
     needed = {*roles.labels, roles.group, roles.time, roles.weight}
     read = {column for column in table.names if column in needed or roles.kinds.get(column, ("",))[0] != "ignore"}
     whole = columns.read_columns(table, read, judge_of(table, roles, options))
@@ -143,6 +142,60 @@ def table_dataset(
     if repeated := [name for name, count in Counter(table.header.names).items() if name and count > 1]:
         return dataset._replace(encoding=(dataset.encoding or {}) | {"repeated": repeated[:MAX_ENCODED_COLUMNS]})
     return dataset
+
+
+class FittedColumns(NamedTuple):
+    """encoding: a table's, without its label. width: the number of features; 0 if no column can be used."""
+
+    encoding: dict[str, Any]
+    width: int
+    notes: tuple[str, ...]
+    warnings: tuple[str, ...]
+
+
+def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> FittedColumns:
+    """Return the kinds, scales and categories that `table_dataset` finds if all these rows are for training.
+
+    frame: numpy columns, each (rows,), without the label. A column of objects that cannot be read is left out, unless the
+        options give its kind.
+    Raises: DataError.
+    """
+    arrays = formats.flat_arrays(frame)
+    table = formats.open_arrays(name, arrays)
+    options = options._replace(label=(), group=None, time=None, weight=None, hash_bits=0)
+    roles = find_roles(table, options)
+    options = _with_earlier_marks(options, roles)
+    objects = {column: array for column, array in zip(table.names, arrays.values(), strict=True) if array.dtype == object}
+    for column, array in objects.items():
+        if any(isinstance(cell, (bytes, list, np.ndarray)) for cell in array):
+            roles.kinds.setdefault(column, ("ignore", "neither numbers nor texts"))
+    read = {column for column in table.names if roles.kinds.get(column, ("",))[0] != "ignore"}
+    whole = columns.read_columns(table, read, judge_of(table, roles, options))
+    for column, entry in whole.guesses.items():
+        if entry.problem and column in objects and column not in roles.kinds:
+            whole.guesses[column] = Guess("ignore", "unreadable cells", warning=f"it is left out: {entry.problem.text}")
+            whole.values.pop(column, None)
+    judged, problems = convert_columns(table, whole, roles, options)
+    if problems:
+        raise guess.refusal(name, problems, {}, options)
+    x = featurize.dense_features(judged.numbers, judged.categories, RowSplit(np.arange(whole.rows), np.arange(0), 0))
+    encoding = {"columns": x.encoding} | _reading_fields(None, roles, options)
+    notes = _list_columns(judged.guesses, x.reasons, roles)
+    return FittedColumns(encoding, len(x.names), tuple(notes), (*_column_warnings(judged.guesses), *x.warnings))
+
+
+def _with_earlier_marks(options: DataOptions, roles: ColumnRoles) -> DataOptions:
+    """Return the options with the earlier run's marks of missing values, unless they have their own."""
+    if options.missing is None and roles.like and roles.like.get("missing"):
+        return options._replace(missing=roles.like["missing"])
+    return options
+
+
+def _column_warnings(guesses: Mapping[str, Guess]) -> list[str]:
+    warnings = [f"column {printable(column)!r}: {entry.warning}" for column, entry in guesses.items() if entry.warning]
+    if len(warnings) > 5:
+        return [*warnings[:5], f"and such warnings for {counted(len(warnings) - 5, 'more column')}"]
+    return warnings
 
 
 def _with_label_kind(options: DataOptions, roles: ColumnRoles) -> DataOptions:
@@ -211,13 +264,12 @@ def _build_dataset(
         notes.append(f"rows without a label are left out: {unlabelled:,}")
     if judged.keys is not None and judged.keys.by == "time":
         notes.append(f"the test rows are the latest by {printable(judged.keys.column)!r}")
-    warnings = [f"column {printable(column)!r}: {entry.warning}" for column, entry in judged.guesses.items() if entry.warning]
+    warnings = _column_warnings(judged.guesses)
     if (earlier := (roles.like or {}).get("split")) and earlier["name"] not in (roles.group, roles.time):
         flag = f"--{earlier['by']}-column {quoted(earlier['name'])}"
         warnings.insert(0, f"the checkpoint's run had {flag}; without it the test rows include rows that it learnt from")
-    more = [f"and such warnings for {counted(len(warnings) - 5, 'more column')}"] * (len(warnings) > 5)
     return dataset._replace(
-        warnings=(*warnings[:5], *more, *y.warnings, *x.warnings, *leaks),
+        warnings=(*warnings, *y.warnings, *x.warnings, *leaks),
         notes=(*notes, *_list_columns(judged.guesses, x.reasons, roles)),
         encoding=featurize.table_encoding(x.encoding, y.encoding) | _reading_fields(judged.keys, roles, options),
         sample_weights=None if judged.weights is None else _normalized(table, judged.weights[rows.train]),

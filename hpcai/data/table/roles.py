@@ -93,7 +93,7 @@ def _fits(like: dict[str, Any] | None, names: Sequence[str], labels: list[str]) 
     """Return whether an earlier run's encoding describes this table."""
     if not like or not like.get("columns") or not like.get("label"):
         return False
-    return like["label"]["name"] == ",".join(labels) and {*map(source_name, like["columns"])} <= {*names}
+    return (not labels or like["label"]["name"] == ",".join(labels)) and {*map(source_name, like["columns"])} <= {*names}
 
 
 def _kinds_like(like: dict[str, Any], names: Sequence[str]) -> dict[str, tuple[str, str]]:
