@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 import itertools
+import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple, TypeVar
 
@@ -106,22 +107,44 @@ class SourceIndex:
         """The warnings about the files and lines that the index leaves out."""
         return self.left_out + [describe_broken(self.broken, self.samples)] * bool(self.broken)
 
-    def read(self, block: int) -> Rows | Broken:
-        """Return a block's rows. Raises: StorageError, and DataError for values that the columns cannot hold."""
-        shard, number = self.shards[self.shard_numbers[block]], int(self.block_numbers[block])
+    def read(self, block: int) -> Iterator[Rows | Broken]:
+        """Yield a block's rows in parts; a Broken ends them. Raises: StorageError, and DataError for values that don't fit."""
+        shard = self.shards[self.shard_numbers[block]]
+        number = int(self.block_numbers[block])
+        place = functools.partial(self.format.describe, shard, number)
+        from_start = functools.partial(self._parts, shard, number, self._kept_rows(block))
+        parts = from_start()
+        done = 0
+
+        def next_part() -> Rows | None:
+            nonlocal parts
+            try:
+                return next(parts, None)
+            except Exception:
+                parts = itertools.islice(from_start(), done, None)  # for a retry
+                raise
+
+        while (part := _attempt(self.format.storage, place, next_part, int(self.rows[block]))) is not None:
+            yield part
+            if isinstance(part, Broken):
+                return
+            done += 1
+
+    def _parts(self, shard: FileShard, number: int, kept: Array) -> Iterator[Rows]:
         present = {column.name for column in shard.columns}
-
-        def work() -> Rows:
-            values = self.format.read(shard, number, [column for column in self.columns if column.name in present])
-            rows = {
-                column.name: forms.held(column, values.get(column.name, [None] * shard.rows[number])) for column in self.columns
-            }
-            if wrong := {len(cells) for cells in rows.values()} - {shard.rows[number]}:
-                raise ValueError(f"expected {counted(shard.rows[number], 'sample')}, as at the start, got {wrong.pop():,}")
-            kept = self._kept_rows(block)
-            return forms.taken(rows, kept) if len(kept) else rows
-
-        return _attempt(self.format.storage, lambda: self.format.describe(shard, number), work, int(self.rows[block]))
+        expected = shard.rows[number]
+        stop = 0
+        for values in self.format.read_parts(shard, number, [column for column in self.columns if column.name in present]):
+            (count,) = {len(cells) for cells in values.values()} or {expected}
+            start = stop
+            stop += count
+            if stop > expected:
+                break
+            values |= {column.name: [None] * count for column in self.columns if column.name not in values}
+            rows = {column.name: forms.held(column, values[column.name]) for column in self.columns}
+            yield forms.taken(rows, kept[(start <= kept) & (kept < stop)] - start) if len(kept) else rows
+        if stop != expected:
+            raise ValueError(f"expected {counted(expected, 'sample')}, as at the start, got {stop:,}")
 
     def describe(self, sample: int) -> str:
         """Return the place of a sample, for a message."""
@@ -238,10 +261,10 @@ def _joined(name: str, reader: FileFormat, outcomes: list[FileShard | Broken], l
     columns = _columns(reader, shards, name)
     packed = ShardList.of(shard._replace(sizes=()) for shard in shards)
     index = SourceIndex(name, reader, packed, columns, *arrays, broken, left_out)  # type: ignore[call-arg, arg-type]
-    _require_small_blocks(index)
+    if not reader.streams_blocks:
+        _require_small_blocks(index)
     if reader.compresses_cells and any(column.kind != "numbers" for column in columns):
         index = dataclasses.replace(index, sizes=(index.sizes * _growth(index)).astype(np.int64))
-        _require_small_blocks(index)
     return index
 
 
@@ -303,9 +326,17 @@ def _columns(reader: FileFormat, shards: list[FileShard], name: str) -> tuple[Fi
 
 
 def _growth(index: SourceIndex) -> float:
-    """Return how many times larger than stated the first block is in memory, as where a dictionary holds texts that repeat."""
-    rows = index.read(0)
-    return 1.0 if isinstance(rows, Broken) else max(1.0, forms.size_of(rows) / int(index.sizes[0]))
+    """Return how many times larger than stated all of three blocks are in memory, as where a dictionary holds repeated texts.
+
+    A feed adapts to blocks that are larger still.
+    """
+    growth = math.inf
+    for block in sorted({0, len(index.rows) // 2, len(index.rows) - 1}):
+        size = sum(forms.size_of(part) for part in index.read(block) if not isinstance(part, Broken))
+        growth = min(growth, size / int(index.sizes[block]))
+        if growth <= 1:
+            return 1.0
+    return growth
 
 
 def _require_small_blocks(index: SourceIndex) -> None:

@@ -4,7 +4,7 @@ at once, such as a row group.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.core.text import in_bytes
@@ -64,6 +64,8 @@ class FileFormat:
     """Whether shards lack the columns that are not to be read."""
     compresses_cells = False
     """Whether cells may take much more memory than the sizes that a scan returns."""
+    streams_blocks = False
+    """Whether `read_parts` reads a block of any size in little memory."""
     uses_arrow = True
 
     def __init__(self, storage: Storage, options: ReadOptions):
@@ -85,6 +87,10 @@ class FileFormat:
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """Return a block's values by column, as `columns.held` takes them."""
         raise NotImplementedError
+
+    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
+        """Yield a block's values in consecutive parts. A format implements either this or `read`."""
+        yield self.read(shard, block, columns)
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn | None:
         """Return the column for two columns of which neither holds the other's values; None if the format allows none."""
