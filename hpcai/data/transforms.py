@@ -8,9 +8,11 @@ input, and none calls MPI.
 
 from __future__ import annotations
 
+import functools
 import math
+import operator
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, ParamSpec
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
@@ -22,6 +24,8 @@ from hpcai.data import spectra
 from hpcai.errors import DataError, UsageError
 from hpcai.ops.random import check_seed
 
+_P = ParamSpec("_P")
+
 MAX_SIDE = 1 << 14
 """The most pixels of a size or a padding."""
 
@@ -31,6 +35,8 @@ MAX_LENGTH = 1 << 28
 MAX_SAMPLE_RATE = 1_000_000
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+
+_NUMBERS = (int, float, np.ndarray, np.generic)
 
 _DIMS = {"images": (2, 3), "sounds": (1, 2), "spectrograms": (2,), "arrays": range(32)}
 """The numbers of dims that a sample of each kind may have."""
@@ -55,6 +61,29 @@ class Transform(NamedTuple):
     name: str
     apply: Callable[[dict[str, Array], Array], dict[str, Array]]
     random: bool
+
+
+class _PicklableApply:
+    """A transform's function, which pickle stores as the call that makes it, so that ranks which join a run can get it."""
+
+    def __init__(self, make: Callable[[], Transform], made: Transform | None = None):
+        self._make = make
+        self._apply = (made or make()).apply
+
+    def __call__(self, batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
+        return self._apply(batch, seeds)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _PicklableApply, (self._make,)
+
+
+def _picklable(maker: Callable[_P, Transform]) -> Callable[_P, Transform]:
+    @functools.wraps(maker)
+    def make(*args: _P.args, **kwargs: _P.kwargs) -> Transform:
+        transform = maker(*args, **kwargs)
+        return transform._replace(apply=_PicklableApply(functools.partial(make, *args, **kwargs), transform))
+
+    return make
 
 
 def sample_seeds(seed: int, epoch: int, ids: Array) -> Array:
@@ -105,6 +134,7 @@ def as_transforms(transforms: Any) -> list[Transform]:
     return [member if isinstance(member, Transform) else per_sample(member) for member in members]
 
 
+@_picklable
 def per_sample(function: Callable[..., Any], random: bool = True) -> Transform:
     """Return a transform that calls your function for each sample. An empty batch stays as it is.
 
@@ -120,31 +150,89 @@ def per_sample(function: Callable[..., Any], random: bool = True) -> Transform:
         raise UsageError(f"transform: expected the result of {name}, got the function itself; write {name}(...)")
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
-        samples: list[Mapping[str, Any]] = []
+        if not len(seeds):
+            return dict(batch)
+        given = {column: [_copy(cell) for cell in values] for column, values in batch.items()}
+        samples: list[dict[str, Any]] = []
         for i, seed in enumerate(seeds.tolist()):
-            cells = {column: values[i] for column, values in batch.items()}
-            copies = {column: cell.copy() if isinstance(cell, np.ndarray) else cell for column, cell in cells.items()}
-            sample = function(copies, np.random.Generator(np.random.PCG64(seed)))
+            sample = function({column: cells[i] for column, cells in given.items()}, np.random.Generator(np.random.PCG64(seed)))
             if not isinstance(sample, Mapping):
                 raise DataError(f"transform {name}: expected a dict by column as its result, got {type(sample).__name__}")
             if samples and sample.keys() != samples[0].keys():
                 raise DataError(f"transform {name}: expected the columns {[*samples[0]]} for each sample, got {[*sample]}")
-            samples.append(sample)
-        return {column: stack([sample[column] for sample in samples]) for column in samples[0]} if samples else dict(batch)
+            samples.append(dict(sample))
+        result = {}
+        for column in samples[0]:
+            cells = [sample[column] for sample in samples]
+            is_passed_on = column in given and all(map(operator.is_, cells, given[column]))
+            result[column] = _restacked(cells, batch[column]) if is_passed_on else stack(cells)
+        return result
 
     return Transform(name, run, random)
 
 
-def stack(samples: Sequence[Any]) -> Array:
-    """Return samples as a column: one array if they are numbers of one shape, else a 1-d object array."""
-    numeric = all(isinstance(sample, (int, float, list, tuple, np.ndarray, np.number, np.bool_)) for sample in samples)
-    cells = [np.asarray(sample) for sample in samples] if numeric else samples
-    if numeric and len({cell.shape for cell in cells}) == 1:
+def _copy(cell: Any) -> Any:
+    return cell.copy() if isinstance(cell, (np.ndarray, np.void)) else cell
+
+
+def _restacked(cells: list[Any], before: Array) -> Array:
+    """Return the cells that a function has passed on, maybe changed in place, as a column."""
+    if not isinstance(before, np.ndarray):
+        return stack(cells)
+    if before.dtype != object and before.ndim == 1:
+        return np.array(cells, before.dtype)
+    if all(isinstance(cell, (int, float)) for cell in cells):  # a function that fills gaps gives numbers in every batch
+        return stack(cells)
+    return as_column(cells)
+
+
+def as_column(cells: Sequence[Any]) -> Array:
+    """Return cells as one array if they are arrays of one shape and dtype, else as a 1-d object array."""
+    if all(isinstance(cell, np.ndarray) for cell in cells) and len({(cell.shape, cell.dtype) for cell in cells}) == 1:
         return np.stack(cells)
-    column = np.empty(len(cells), object)
-    for i, cell in enumerate(cells):
-        column[i] = cell
-    return column
+    return np.fromiter(cells, object, len(cells))
+
+
+def stack(samples: Sequence[Any]) -> Array:
+    """Return samples as a column: one array if they are numbers of one shape, else a 1-d object array. No value changes.
+
+    >>> stack([[0, 1], [0.5, 1]]).dtype, stack([2**63 + 1, 0.5]).dtype
+    (dtype('float64'), dtype('O'))
+    """
+    types = set(map(type, samples))
+    if types in ({int}, {float}, {bool}):
+        numbers = np.array(samples)
+        return np.array(samples, object) if types == {int} and numbers.dtype.kind == "f" else numbers
+    cells = [_of_list(sample) if isinstance(sample, (list, tuple)) else sample for sample in samples]
+    if all(isinstance(cell, _NUMBERS) and not isinstance(cell, np.character) for cell in cells):
+        arrays = [np.asarray(cell) for cell in cells]
+        if len({array.shape for array in arrays}) == 1 and _can_join(arrays):
+            return np.stack(arrays)
+    return np.fromiter(cells, object, len(cells))
+
+
+def _of_list(cell: Sequence[Any]) -> Any:
+    """Return a list as an array if one holds its values, else as it is."""
+    array = stack(cell) if cell else np.zeros(0)
+    return cell if array.dtype == object else array
+
+
+def _can_join(arrays: list[Array]) -> bool:
+    """Return whether one dtype keeps the values and their meaning. The dtype of pixels says which value is white."""
+    dtypes = {array.dtype for array in arrays}
+    if len(dtypes) == 1:
+        return True
+    kinds = "if" if arrays[0].ndim else "buif"
+    if any(dtype.kind not in kinds for dtype in dtypes):
+        return False
+    joint = np.result_type(*dtypes)
+    return all(is_exact(array, array.astype(joint)) for array in arrays if array.dtype.kind != "f")
+
+
+def is_exact(original: Array, converted: Array) -> bool:
+    """Return whether a conversion to another dtype has kept all values."""
+    with np.errstate(invalid="ignore"):
+        return np.array_equal(converted.astype(original.dtype), original, equal_nan=True)
 
 
 def _of_column(
@@ -163,7 +251,7 @@ def _of_column(
             )
         if kind == "images" and 0 in samples.shape[1:] and len(samples):
             raise DataError(f"{name}: expected images with pixels in column {column!r}, got the shape {samples.shape[1:]}")
-        return work(samples, seeds)
+        return work(samples if samples.dtype.isnative else samples.astype(samples.dtype.newbyteorder("=")), seeds)
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
         values = _column(name, batch, column)
@@ -171,7 +259,8 @@ def _of_column(
             return dict(batch)  # the samples' shape is unknown
         if values.dtype != object:
             return batch | {column: checked(values, seeds)}
-        return batch | {column: stack([checked(np.asarray(cell)[None], seeds[i : i + 1])[0] for i, cell in enumerate(values)])}
+        results = [checked(np.asarray(cell)[None], seeds[i : i + 1])[0] for i, cell in enumerate(values)]
+        return batch | {column: as_column([np.asarray(result) for result in results])}
 
     return Transform(description, run, random)
 
@@ -225,6 +314,7 @@ def _random_windows(samples: Array, shape: tuple[int, ...], seeds: Array) -> Arr
     return np.ascontiguousarray(windows[np.arange(len(samples)), *corners.T, *[0] * len(rest)])
 
 
+@_picklable
 def crop(size: int | tuple[int, int] | None = None, padding: int = 0, fill: float = 0, column: str = "image") -> Transform:
     """Cut a window out of each image, at a random position. `crop(padding=2)` moves images by up to 2 pixels.
 
@@ -243,6 +333,7 @@ def crop(size: int | tuple[int, int] | None = None, padding: int = 0, fill: floa
     return _of_column("crop", column, "images", work, True, size=window, padding=int(padding), fill=float(fill))
 
 
+@_picklable
 def center_crop(size: int | tuple[int, int], fill: float = 0, column: str = "image") -> Transform:
     """Cut the middle out of each image: a square, or (height, width). Pixels of `fill` surround a smaller image."""
     require(fill=(fill, number()))
@@ -252,6 +343,7 @@ def center_crop(size: int | tuple[int, int], fill: float = 0, column: str = "ima
     )
 
 
+@_picklable
 def resize(size: int | tuple[int, int], column: str = "image") -> Transform:
     """Scale each image to (height, width), or so that its shorter side has `size` pixels: bilinear, with antialiasing.
 
@@ -275,6 +367,7 @@ def resize(size: int | tuple[int, int], column: str = "image") -> Transform:
     return _of_column("resize", column, "images", work, False, size=target[0] if keeps_ratio else target)
 
 
+@_picklable
 def resized_crop(
     size: int | tuple[int, int], least_area: float = 0.08, stretch: float = 4 / 3, column: str = "image"
 ) -> Transform:
@@ -305,6 +398,7 @@ def resized_crop(
     return _of_column("resized_crop", column, "images", work, True, **settings)
 
 
+@_picklable
 def flip(vertical: bool = False, column: str = "image") -> Transform:
     """Mirror each image with probability 1/2: left and right, or if `vertical` top and bottom."""
     require(vertical=(vertical, one_of(False, True)))
@@ -317,6 +411,7 @@ def flip(vertical: bool = False, column: str = "image") -> Transform:
     return _of_column("flip", column, "images", work, True, vertical=bool(vertical))
 
 
+@_picklable
 def rotate(degrees: float, fill: float = 0, column: str = "image") -> Transform:
     """Rotate each image about its centre by a random angle from -degrees to degrees: bilinear, with `fill` outside the image."""
     from hpcai.data import resampling
@@ -330,6 +425,7 @@ def rotate(degrees: float, fill: float = 0, column: str = "image") -> Transform:
     return _of_column("rotate", column, "images", work, True, degrees=float(degrees), fill=float(fill))
 
 
+@_picklable
 def erase(size: int | tuple[int, int], fill: float = 0, column: str = "image") -> Transform:
     """Set a square, or (height, width), around a random pixel of each image to `fill`.
 
@@ -348,6 +444,7 @@ def erase(size: int | tuple[int, int], fill: float = 0, column: str = "image") -
     return _of_column("erase", column, "images", work, True, size=box, fill=float(fill))
 
 
+@_picklable
 def normalize(mean: float | Sequence[float] = 0.0, std: float | Sequence[float] = 1.0, column: str = "image") -> Transform:
     """Return (x - mean) / std as f32. Pixels of u8 or u16 are first scaled to the range from 0 to 1.
 
@@ -379,6 +476,7 @@ def normalize(mean: float | Sequence[float] = 0.0, std: float | Sequence[float] 
     return _of_column("normalize", column, "arrays", work, False, mean=[*map(float, means)], std=[*map(float, stds)])
 
 
+@_picklable
 def fixed_length(length: int, fill: float = 0, column: str = "sound") -> Transform:
     """Give each sound `length` values, or each spectrogram `length` frames: cut both ends, or pad them with `fill`."""
     require(length=(length, whole(1, MAX_LENGTH)), fill=(fill, number()))
@@ -386,6 +484,7 @@ def fixed_length(length: int, fill: float = 0, column: str = "sound") -> Transfo
     return _of_column("fixed_length", column, "sounds", lambda sounds, _: _framed(sounds, (length,), fill), False, **settings)
 
 
+@_picklable
 def shift(most: int, fill: float = 0, column: str = "sound") -> Transform:
     """Move each sound or spectrogram in time by a random number of values or frames from -most to most; `fill` moves in."""
     require(most=(most, whole(1, MAX_LENGTH)), fill=(fill, number()))
@@ -396,6 +495,7 @@ def shift(most: int, fill: float = 0, column: str = "sound") -> Transform:
     return _of_column("shift", column, "sounds", work, True, most=int(most), fill=float(fill))
 
 
+@_picklable
 def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound") -> Transform:
     """Set a random run of up to `frames` frames, and one of up to `bands` bands, of each spectrogram to `fill`.
 
@@ -415,6 +515,7 @@ def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound"
     return _of_column("mask", column, "spectrograms", work, True, frames=int(frames), bands=int(bands), fill=float(fill))
 
 
+@_picklable
 def resample(sample_rate: int, column: str = "sound") -> Transform:
     """Convert each sound from the rate in the column "sample_rate" to this rate in Hz, and update that column."""
     require(sample_rate=(sample_rate, whole(1, MAX_SAMPLE_RATE)))
@@ -432,16 +533,18 @@ def resample(sample_rate: int, column: str = "sound") -> Transform:
     by_rates = _of_column("resample", column, "sounds", work, False, sample_rate=int(sample_rate))
 
     def run(batch: dict[str, Array], _: Array) -> dict[str, Array]:
-        if "sample_rate" not in batch:
+        rate_column = _rate_column(batch, column)
+        if rate_column not in batch:
             raise DataError(f"resample: expected a column 'sample_rate', got {name_list([*batch]) or 'none'}")
-        rates = np.asarray(batch["sample_rate"])
+        rates = np.asarray(batch[rate_column])
         if len(wrong := rates[~((rates >= 1) & (rates <= MAX_SAMPLE_RATE) & (rates % 1 == 0))]):
             raise DataError(f"resample: expected whole sample rates from 1 to {MAX_SAMPLE_RATE:,} Hz, got {wrong[0]}")
-        return by_rates.apply(batch, rates.astype(np.int64)) | {"sample_rate": np.full(len(rates), sample_rate, np.int64)}
+        return by_rates.apply(batch, rates.astype(np.int64)) | {rate_column: np.full(len(rates), sample_rate, np.int64)}
 
     return by_rates._replace(apply=run)
 
 
+@_picklable
 def log_mel(
     sample_rate: int = 16000,
     bands: int = 40,
@@ -477,7 +580,7 @@ def log_mel(
     at_rate = _of_column("log_mel", column, "sounds", work, False, **settings, floor=float(floor))
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
-        rates = np.asarray(batch.get("sample_rate", ()))
+        rates = np.asarray(batch.get(_rate_column(batch, column), ()))
         if len(other := rates[rates != sample_rate]):
             raise DataError(
                 f"log_mel: expected sounds of {sample_rate} Hz, got {other[0]} Hz; "
@@ -486,6 +589,12 @@ def log_mel(
         return at_rate.apply(batch, seeds)
 
     return at_rate._replace(apply=run)
+
+
+def _rate_column(batch: Mapping[str, Array], column: str) -> str:
+    """Return the column with the rates of these sounds. Each column of sounds after the first has its own."""
+    own = f"{column}_sample_rate"
+    return own if own in batch else "sample_rate"
 
 
 def _require_waveforms(name: str, column: str, sounds: Array) -> None:

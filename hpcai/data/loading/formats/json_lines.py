@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcai.core.text import in_bytes, one_line
 from hpcai.data.loading import lazy_arrow as pa
-from hpcai.data.loading.columns import FileColumn, common, of_type
+from hpcai.data.loading.columns import FileColumn, common, of_type, with_gaps
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, codec_of, compressed
 from hpcai.data.loading.storage import DataFile
 
@@ -64,8 +64,8 @@ class JsonLines(FileFormat):
         return FileColumn(first.name, "object")
 
     def with_gaps(self, column: FileColumn) -> FileColumn:
-        """Return the column for these values and missing ones: whole numbers become objects, as floats would round ids."""
-        return FileColumn(column.name, "object") if column.kind == "numbers" and column.dtype.kind != "f" else column
+        """See FileFormat."""
+        return with_gaps(column)
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """See FileFormat."""
@@ -78,7 +78,7 @@ class JsonLines(FileFormat):
                 return {column.name: table[column.name] for column in columns}
             except pa.ArrowInvalid:
                 pass  # Python's parser names the line, and takes more
-        objects = _objects(content, line, [] if shard.skipped else None)
+        objects = parse_lines(content, line, [] if shard.skipped else None)
         return {column.name: [row.get(column.name) for row in objects] for column in columns}
 
 
@@ -105,7 +105,7 @@ def _types(content: bytes, first_line: int, skipped: list[str] | None) -> tuple[
             return len(table), [(_column(name, column.type), len(table) - column.null_count) for name, column in columns]
     except pa.ArrowException:
         pass
-    objects = _objects(content, first_line, skipped)
+    objects = parse_lines(content, first_line, skipped)
     found = []
     for name in dict.fromkeys(name for row in objects for name in row):
         values = [row[name] for row in objects if row.get(name) is not None]
@@ -128,7 +128,7 @@ def _column(name: str, arrow_type: pa.DataType) -> FileColumn:
     return column
 
 
-def _objects(content: bytes, first_line: int, skipped: list[str] | None) -> list[dict[str, Any]]:
+def parse_lines(content: bytes, first_line: int, skipped: list[str] | None) -> list[dict[str, Any]]:
     """Return the object of each line that is not blank. For any other line add a reason to `skipped`, or raise ValueError."""
     objects = []
     for number, line in enumerate(content.removeprefix(codecs.BOM_UTF8).split(b"\n"), first_line):
