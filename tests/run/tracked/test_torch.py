@@ -15,6 +15,12 @@ pytestmark = pytest.mark.slow
 DTYPES = ["bfloat16", "float16", "float64", "float8_e4m3fn", "bool", "complex64", "uint8", "int64"]
 
 
+@pytest.fixture(autouse=True)
+def one_thread():
+    """BatchNorm's rounding depends on the number of threads, which an earlier test may have set for the main thread alone."""
+    torch.set_num_threads(1)
+
+
 def assert_equal(got, expected):
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
