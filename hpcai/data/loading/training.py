@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Callable, Generator, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,12 +12,12 @@ import xxhash
 
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
-from hpcai.data import sharding
-from hpcai.data.dataset import Dataset, OrderedSamples
+from hpcai.data.dataset import Dataset
 from hpcai.data.loading import columns as forms
-from hpcai.data.loading.batches import SAMPLE_RATE, Decoded, Decoder, OwnFunction
+from hpcai.data.loading.batches import SAMPLE_RATE
 from hpcai.data.loading.columns import FileColumn
-from hpcai.data.loading.feed import Cut, Feed, Share
+from hpcai.data.loading.feed import Feed
+from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.formats.npy import TOKENS
 from hpcai.data.loading.loader import Loader
 from hpcai.data.loading.survey import intact, survey
@@ -70,59 +70,6 @@ class TrainingWishes(NamedTuple):
     inputs: Sequence[str] = ()
 
 
-class LoadedSamples(OrderedSamples):
-    """The samples of a feed. `take` leaves out the transforms that are for training only."""
-
-    def __init__(self, feed: Feed, loader: Loader, window: int):
-        self.feed, self.window, self._workers = feed, window, loader.workers
-        self._decoder = Decoder(feed.index, loader.decoder.steps)
-        self._plain = Decoder(
-            feed.index, [step for step in self._decoder.steps if isinstance(step, OwnFunction) or not step.random]
-        )
-        self.convert: Convert
-        self._batches: Generator[Decoded] | None = None
-        self._next: tuple[Any, ...] = ()
-
-    def __len__(self) -> int:
-        return self.feed.index.samples
-
-    def values(self, index: Array) -> dict[str, Array]:
-        """Return these samples by column."""
-        return self._plain.decode(Share(self.feed.peek(index), index, len(index)), 0, 0).values
-
-    def take(self, index: Array) -> tuple[Array, Array]:
-        """See Samples."""
-        return self._converted(self.values(ids := np.asarray(index, np.int64)), ids)
-
-    def _converted(self, values: dict[str, Array], ids: Array) -> tuple[Array, Array]:
-        """Return x and the targets. Raises: DataError, which names the first sample that does not fit."""
-        try:
-            return self.convert(values)
-        except DataError:
-            for row, sample in enumerate(ids.tolist()):
-                cells = {name: column[row : row + 1] for name, column in values.items()}
-                try:
-                    self.convert(
-                        {name: forms.as_column([*cell]) if cell.dtype == object else cell for name, cell in cells.items()}
-                    )
-                except DataError as error:
-                    raise DataError(f"{self.feed.index.describe(sample)}: {error}") from None
-            raise
-
-    def share(self, step: int, batch: int, seed: int, cut: Cut, division: Hashable) -> tuple[Array, Array, Array, int]:
-        """See OrderedSamples."""
-        epoch, number = divmod(step, sharding.steps_per_epoch(len(self), batch))
-        if self._batches is None or not number or self._next != (step, batch, seed, division):
-            if self._batches is not None:
-                self._batches.close()
-            shares = self.feed.shares(seed, epoch, self.window, number * batch, len(self), batch, cut, with_ids=True)
-            self._batches = self._decoder.ahead(shares, seed, epoch, self._workers)
-        self._next = ()
-        decoded = next(self._batches)
-        self._next = (step + 1, batch, seed, division)
-        return *self._converted(decoded.values, decoded.ids), decoded.ids, decoded.total
-
-
 def dataset_of(loaders: Sequence[Loader], wishes: TrainingWishes) -> Dataset:
     """Return the data set of loaders for training, testing and maybe validation. Collective.
 
@@ -131,11 +78,10 @@ def dataset_of(loaders: Sequence[Loader], wishes: TrainingWishes) -> Dataset:
     Raises: UsageError, DataError, on all ranks.
     """
     warnings: list[str] = []
-    parts = [LoadedSamples(intact(loader.feed, warnings), loader, loader.window) for loader in loaders]
+    parts = [FileSource(intact(loader.feed, warnings), loader.decoder.steps, loader.workers, loader.window) for loader in loaders]
     train, ranks = parts[0], parts[0].feed.ranks
     if wishes.window is not None and bool(wishes.window) == bool(train.window):
         train.window = wishes.window
-        train.feed.require_window(train.window, "the resumed run")
     if len(ranks.layout.nodes) == 1:
         for part in parts[1:]:
             part.feed.cache()
@@ -236,7 +182,7 @@ def _features(values: dict[str, Array], inputs: Sequence[str]) -> Array:
 
 
 def _of_columns(
-    parts: Sequence[LoadedSamples], wishes: TrainingWishes, label: str, inputs: list[str], unused: list[str], x: Array, y: Array
+    parts: Sequence[FileSource], wishes: TrainingWishes, label: str, inputs: list[str], unused: list[str], x: Array, y: Array
 ) -> Dataset:
     """Return the data set of these columns. unused: the other columns; x, y: the first training samples."""
     if x.dtype.kind not in "buif":
