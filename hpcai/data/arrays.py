@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import prod
 from typing import Any
 
 import numpy as np
 
 from hpcai.comm import votes
-from hpcai.core.text import counted, printable
+from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset, Samples, hold_out, take_samples
 from hpcai.data.options import DataOptions
@@ -24,8 +24,8 @@ from hpcai.data.preprocessing import (
     make_targets,
     scale_of,
 )
+from hpcai.data.spec import DataSpec, match_columns
 from hpcai.data.table.indices import is_identifier, why_index
-from hpcai.data.table.names import list_columns
 from hpcai.data.validation import Validation, split_off_validation, validation_split
 from hpcai.errors import DataError
 from hpcai.ops import foreign
@@ -51,7 +51,7 @@ _FAR = "x has features far from 1 in size"
 MIN_NEGATIVE_FRACTION = 0.2
 """Samples count as standardised if more of their values are negative. Enlarging or rotating an image produces fewer."""
 
-_INSPECTED_ROWS = 1024
+INSPECTED_ROWS = 1024
 """The number of rows on which the warning about unscaled features is based."""
 
 _PROBED = 64
@@ -255,7 +255,7 @@ def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
     """Return a warning if features are far from 1 in size, as the raw columns of a table are. top: see `_largest_byte`."""
     if pixels:
         return (f"x are whole numbers up to {rows.max():.0f}, from which models learn badly; as uint8 hpcai scales them",)
-    inspected = np.abs(rows[:: -(-len(rows) // _INSPECTED_ROWS)])
+    inspected = np.abs(rows[:: -(-len(rows) // INSPECTED_ROWS)])
     mean, largest = inspected.mean(0, np.float64), inspected.max(0)
     if top:
         faint = (largest < top / 50) & (mean > largest / 10) & (inspected.min(0) < largest)
@@ -276,27 +276,34 @@ def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
 
 
 def standardized(dataset: Dataset, scales: list[dict[str, Any]] | None = None) -> Dataset:
-    """Return a data set of rows of numbers with standardised features, if some feature is far from 1 in size; else unchanged.
-
-    scales: those of an earlier run, which apply whatever the sizes are. The encoding keeps the scales for predictions.
-    """
-    encoding, far = dataset.encoding or {}, [warning for warning in dataset.warnings if warning.startswith(_FAR)]
+    """Return a data set of rows of numbers with standardised features, if some feature is far from 1 in size; else unchanged."""
+    encoding = dataset.encoding or {}
     width = dataset.x_train.shape[-1]
+    is_far = any(warning.startswith(_FAR) for warning in dataset.warnings)
     is_plain = "largest" in encoding and dataset.shape == (width,) and dataset.x_train.dtype == np.float32
-    if not is_plain or "scales" in encoding or (len(scales) != width if scales else not far or width > MAX_ENCODED_COLUMNS):
+    if scales:
+        return with_scales(dataset, scales) if is_plain and len(scales) == width else dataset
+    if not is_plain or not is_far or width > MAX_ENCODED_COLUMNS:
         return dataset
-    if scales is None:
-        fitted = [fit_scale(dataset.x_train[:, group]) for group in column_groups(*dataset.x_train.shape)]
-        scales = [scale.described(i) for scale in fitted for i in range(len(scale.mean))]
-    encoding = encoding | {"scales": scales}
-    sides = {side: getattr(dataset, side) for side in ("x_train", "x_test", "x_validation")}
-    scaled: dict[str, Any] = {side: apply_scales(x, encoding) for side, x in sides.items() if x is not None}
-    return dataset._replace(
-        **scaled,
+    fitted = [fit_scale(dataset.x_train[:, group]) for group in column_groups(*dataset.x_train.shape)]
+    return with_scales(dataset, [scale.described(i) for scale in fitted for i in range(len(scale.mean))])
+
+
+def with_scales(dataset: Dataset, scales: list[dict[str, Any]]) -> Dataset:
+    """Return a data set whose features are standardised by these scales, which the encoding keeps for predictions."""
+    encoding = (dataset.encoding or {"label": None}) | {"scales": scales}
+    return map_inputs(dataset, lambda x: apply_scales(x, encoding))._replace(
         encoding=encoding,
-        warnings=tuple(warning for warning in dataset.warnings if warning not in far),
+        warnings=tuple(warning for warning in dataset.warnings if not warning.startswith(_FAR)),
         notes=("x: each feature is standardised by the training rows, in predictions too", *dataset.notes),
     )
+
+
+def map_inputs(dataset: Dataset, convert: Callable[[Array], Array]) -> Dataset:
+    """Return a data set with the rows of each split converted."""
+    sides = {side: getattr(dataset, side) for side in ("x_train", "x_test", "x_validation")}
+    converted: dict[str, Any] = {side: convert(x) for side, x in sides.items() if x is not None}
+    return dataset._replace(**converted)
 
 
 def apply_scales(x: Array, encoding: Mapping[str, Any]) -> Array:
@@ -324,6 +331,8 @@ def _encode_labels(name: str, train: Array, test: Array, task: Task | None) -> T
             )
         if targets.classes and not np.isin(targets.test, targets.train).any():
             raise DataError(f"y_test has none of y_train's classes ({targets.description}); do both number the classes alike?")
+        if targets.classes and train.dtype.kind == test.dtype.kind == "b":
+            return targets._replace(encoding=targets.encoding | {"boolean": True})
         return targets
     except DataError as error:
         raise DataError(f"{name}: {error}") from None
@@ -422,7 +431,23 @@ def as_samples(name: str, x: Any, encoding: dict[str, Any]) -> Array:
     """
     if encoding.get("columns") and getattr(x, "dtype", None) != np.float32:
         warnings.warn(f"{name}: x is taken for standardised features; give the table's own columns as a DataFrame", stacklevel=5)
-    return as_array(name, "x", x, encoding.get("names", ()))
+    return as_array(name, "x", x, DataSpec.parse(encoding).inputs)
+
+
+def as_frame(value: Any) -> Any:
+    """Return a dict of columns, a structured array or an Arrow record batch as an Arrow table; other values as they are.
+
+    Raises: DataError for columns that make no table.
+    """
+    if isinstance(value, np.ndarray) and value.dtype.names:
+        value = {name: value[name].astype(value.dtype[name].base.newbyteorder("=")) for name in value.dtype.names}
+    elif type(value).__name__ == "RecordBatch":
+        value = dict(zip(value.column_names, value.columns, strict=True))
+    if not isinstance(value, Mapping):
+        return value
+    from hpcai.data.table.mappings import table_of  # here, since it imports Arrow
+
+    return table_of(value)
 
 
 def is_frame(value: Any) -> bool:
@@ -467,8 +492,27 @@ def column_names(value: Any) -> list[str] | None:
     """Return the column names of a DataFrame; None for other values, and for columns that are only numbered."""
     if not is_frame(value):
         return None
-    names = [str(column) for column in value.columns]
+    names = [*map(str, _column_keys(value))]
     return None if names == _default_names(names) or len(set(names)) < len(names) else names
+
+
+def _column_keys(frame: Any) -> list[Any]:
+    """Return the keys of a DataFrame's columns. Those of an Arrow table are not in `columns`."""
+    return list(frame.column_names if hasattr(type(frame), "column_names") else frame.columns)
+
+
+def _selected(frame: Any, columns: Sequence[str], where: str) -> Any:
+    """Return these columns of a DataFrame. Columns that are only numbered go by their numbers. Raises: DataError."""
+    keys = _column_keys(frame)
+    names = [*map(str, keys)]
+    numbers = _default_names(keys)
+    if sorted(names) == sorted(numbers) and not (columns and set(columns) <= set(names)):
+        columns = numbers
+    if not columns or names == [*columns]:
+        return frame
+    key_of = dict(zip(names, keys, strict=True))
+    selected = [key_of[name] for name in match_columns(columns, names, where)]
+    return frame.select(selected) if hasattr(type(frame), "column_names") else frame[selected]
 
 
 def _default_names(columns: Sequence[Any]) -> list[str]:
@@ -482,17 +526,10 @@ def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = No
 
     Raises: DataError for masked values, rows of different lengths, missing columns, and values that numpy cannot convert.
     """
+    if columns:
+        value = as_frame(value)
     if columns is not None and is_frame(value):
-        by_name = {str(column): column for column in value.columns}
-        required = [*columns] or _default_names(value.columns)
-        missing = [column for column in required if column not in by_name]
-        if columns and missing and column_names(value) is not None:
-            raise DataError(
-                f"{name}: {key} has no column {printable(missing[0])!r}, which the rows for training have; its columns are "
-                f"{list_columns([*by_name])}"
-            )
-        if not missing and [*by_name] != required:
-            value = value[[by_name[column] for column in required]]
+        value = _selected(value, columns, f"{name}: {key}")
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
         raise DataError(f"{name}: {key} has masked values; fill them or leave their rows out")
     try:

@@ -255,7 +255,14 @@ def decoded(scores: Array, classes: int, label: dict[str, Any] | None) -> Array:
     if not classes:
         return scores
     best = scores.argmax(1)
-    return best if "values" not in label else np.asarray(label["values"])[np.minimum(best, len(label["values"]) - 1)]
+    return best if "values" not in label else np.asarray(class_values(label))[np.minimum(best, len(label["values"]) - 1)]
+
+
+def class_values(label: Mapping[str, Any]) -> list[Any]:
+    """Return the classes in the type of the data. A manifest stores booleans as numbers or texts, with the field "boolean"."""
+    if label.get("boolean") and len(label["values"]) <= 2:
+        return [str(value).lower() in ("1", "true") for value in label["values"]]
+    return list(label["values"])
 
 
 def encoded(values: Array, label: Mapping[str, Any]) -> Array:

@@ -71,8 +71,7 @@ class DataSpec(NamedTuple):
         """The named inputs as a table's encoding describes them, each number with its scale; empty without names."""
         if "columns" in self.encoding or not self.inputs:
             return list(self.encoding.get("columns") or ())
-        common = UNSCALED if self.scale == 1 else {"mean": -self.shift / self.scale, "deviation": 1 / self.scale}
-        scales = self.scales or [common] * len(self.inputs)
+        scales = self.scales or [self.common_scale] * len(self.inputs)
         return [{"name": name, "kind": "number", **scale} for name, scale in zip(self.inputs, scales, strict=True)]
 
     @property
@@ -88,6 +87,11 @@ class DataSpec(NamedTuple):
         for column in self.encoding.get("columns") or ():
             scales += [scale_fields(column)] * len(column.get("values", [None]))
         return scales
+
+    @property
+    def common_scale(self) -> dict[str, Any]:
+        """`scale` and `shift`, which bytes have, as the scale of a column."""
+        return {"mean": -self.shift / self.scale if self.shift else 0.0, "deviation": 1 / self.scale}
 
     @property
     def label(self) -> dict[str, Any]:
@@ -304,7 +308,7 @@ def _compare_forms(model: DataSpec, data: DataSpec) -> _Mismatch | None:
 def _compare_inputs(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     if model.inputs and data.inputs:
         return _compare_columns(model, data)
-    if not model.shape or (model.scales and prod(model.shape) != prod(data.shape)):
+    if not model.shape or (prod(model.shape) != prod(data.shape) and not model.features):
         return None  # nothing is known, or the shapes are the difference
     if _scaling(model) != _scaling(data):
         text = f"was trained on inputs with {_describe_scaling(model)}, but this run's have others: {_describe_scaling(data)}"
@@ -317,9 +321,10 @@ def _compare_inputs(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     return None
 
 
-def _scaling(spec: DataSpec) -> tuple[Any, ...]:
-    is_standardized = any(scale != UNSCALED for scale in spec.scales)
-    return spec.scale, spec.shift, spec.scales if is_standardized else None
+def _scaling(spec: DataSpec) -> list[dict[str, Any]]:
+    """Return the scale of each number of a sample, or the one that all have."""
+    scales = spec.scales or [spec.common_scale]
+    return scales[:1] if all(scale == scales[0] for scale in scales) else scales
 
 
 def _describe_scaling(spec: DataSpec) -> str:

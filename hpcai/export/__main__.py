@@ -29,6 +29,7 @@ from hpcai.core.arguments import Parser, local_path
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array
 from hpcai.data import older, text
+from hpcai.data.spec import DataSpec
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.export import gpt2, peft, pretrained, tensors
 from hpcai.nn import quantised, untrained
@@ -79,6 +80,13 @@ def _export(arguments: Sequence[str] | None) -> str:
     return str(output)
 
 
+def _names(model: Weights) -> dict[str, str]:
+    """Return the names of a model's columns and classes as JSON, if it has any. Its scales are left out."""
+    spec = DataSpec.parse(model.encoding or {})
+    names = {"columns": spec.inputs, "labels": [*map(str, spec.class_names)]}
+    return {key: json.dumps(values) for key, values in names.items() if values}
+
+
 def _write(checkpoint: str, form: str, path: Path) -> None:
     if form == "peft":
         peft.write(checkpoint, path)
@@ -101,7 +109,7 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
     arrays = quantised.dequantise_all(model.arrays, model.described.group)
     model = model._replace(arrays=untrained.for_file(untrained.ParametersWithState(arrays, model.untrained)))
     if form == "safetensors":
-        tensors.write_tensors(model.arrays, path)
+        tensors.write_tensors(model.arrays, path, _names(model))
     elif form == "torch-state-dict":
         tensors.write_state_dict(state_dict(model), path)
     else:

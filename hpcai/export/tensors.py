@@ -23,13 +23,13 @@ def import_optional(package: str) -> Any:
         raise UsageError(f"this format needs the package {name}: pip install {name}") from None
 
 
-def write_tensors(tensors: dict[str, Array], path: Path) -> None:
+def write_tensors(tensors: dict[str, Array], path: Path, metadata: dict[str, str] | None = None) -> None:
     """Write a safetensors file that transformers can load too."""
     path.touch()  # raises OSError if the file cannot be written; the package would raise its own error
     mode = path.stat().st_mode
     package, arrays = import_optional("safetensors"), {key: np.asarray(x, order="C") for key, x in tensors.items()}
     try:
-        import_optional("safetensors.numpy").save_file(arrays, path, {"format": "pt"})
+        import_optional("safetensors.numpy").save_file(arrays, path, {"format": "pt"} | (metadata or {}))
     except package.SafetensorError as error:
         raise HpcaiError(f"{path} cannot be written: {error}") from None
     path.chmod(mode)  # the package makes the file readable only by its owner

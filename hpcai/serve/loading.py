@@ -131,6 +131,8 @@ def _compute_outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
     predicted = scores.predictions(restored, y)
     if not restored.encoding["classes"]:
         return {"quantity": predicted.astype(np.float64)}
+    if predicted.dtype == bool:  # a label is spelled as in the model's list of classes
+        predicted = np.array(scores.class_names(restored))[y.argmax(1)]
     p = np.exp(y - y.max(1, keepdims=True))
     return {"label": predicted.astype(str).astype(object), "probabilities": (p / p.sum(1, keepdims=True)).astype(np.float32)}
 

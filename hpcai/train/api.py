@@ -22,8 +22,8 @@ from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import handles
 from hpcai.core import arena, files
 from hpcai.core.xp import Array, to_library
-from hpcai.data.arrays import apply_scales, as_samples, is_frame, require_scale
-from hpcai.data.dataset import Dataset, OrderedSamples, unseen_warnings
+from hpcai.data.arrays import apply_scales, as_frame, as_samples, is_frame, require_scale
+from hpcai.data.dataset import Dataset, unseen_warnings
 from hpcai.data.preprocessing import decoded
 from hpcai.data.rank_rows import require_no_shards
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
@@ -154,8 +154,8 @@ class Trained:
     def scores(self, x: Any) -> Array:
         """Return the last layer's output, (n, outputs), for samples x in the form of the data set: (n, ...) numbers, not scaled.
 
-        Columns of a DataFrame are found by their names. After training on a table x is a DataFrame with its columns, or an array
-        of features as hpcai.data.sources.load gives them. Raises: UsageError, DataError.
+        Columns of a DataFrame, an Arrow table, a dict or a structured array are found by their names. After training on a table
+        x has its columns, or is an array of features as hpcai.data.sources.load gives them. Raises: UsageError, DataError.
         """
         return np.concatenate([*self._scores(self._rows(x))])
 
@@ -188,6 +188,7 @@ class Trained:
         if is_external(self.model) and not self.model.loss.counts:
             raise UsageError(f"model {self.model.name} has no predict(parameters, x), so it cannot predict")
         dtype, encoding = np.float64 if self.options.dtype == "f64" else np.float32, self.data.encoding or {}
+        samples = as_frame(samples)
         if encoding.get("columns") and is_frame(samples):
             from hpcai.data.table.apply import frame_chunk  # here, since it imports Arrow
 
@@ -284,8 +285,9 @@ def fit(
     checkpoint = finished.checkpoint
     empty: dict[str, Any] = {name: getattr(finished.dataset, name)[:0] for name in ("x_train", "y_train", "x_test", "y_test")}
     empty |= {"x_validation": None, "y_validation": None, "sample_weights": None}
-    if isinstance((finished.dataset.samples or (None,))[0], OrderedSamples):  # predictions need not keep the cache alive
-        empty["samples"] = () if finished.dataset.samples[0].gives_integers else None  # type: ignore[index]
+    source = (finished.dataset.samples or (None,))[0]
+    if source is not None and hasattr(source, "gives_integers"):  # of files: predictions need not keep the cache alive
+        empty["samples"] = () if source.gives_integers else None
     return Trained(
         finished.summary,
         finished.history,

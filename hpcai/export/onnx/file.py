@@ -11,6 +11,7 @@ from functools import partial
 import numpy as np
 
 from hpcai.checkpoint.weights import Weights
+from hpcai.data.spec import DataSpec
 from hpcai.errors import UsageError
 from hpcai.export.onnx import gpt, parameters, parity, samples
 from hpcai.export.onnx.graph import Graph
@@ -26,7 +27,8 @@ POOLS = {"max_pool": "MaxPool", "avg_pool": "AveragePool"}
 
 
 def content(weights: Weights, cached: bool = False) -> bytes:
-    """Return the file. Its metadata hold the class names (`labels`, as JSON) and the checkpoint's `digest`.
+    """Return the file. Its metadata hold the checkpoint's `digest`, and as JSON the class names (`labels`) and the names of the
+    `columns` of `input`, if they have any.
 
     cached: for a gpt that takes and returns keys and values (see gpt.build).
     Raises: UsageError for a model that cannot be exported; CheckpointError if the file's outputs would differ from hpcai's.
@@ -52,6 +54,8 @@ def content(weights: Weights, cached: bool = False) -> bytes:
         y = parameters.sparse_scores(graph, weights) if sparse else layer_scores(graph, weights, samples.read(graph, encoding))
         samples.write(graph, encoding, y)
     metadata = {"digest": restored.digest} | ({} if model == "gpt" else {"labels": class_names(restored)})
+    if "columns" not in restored.encoding and (names := DataSpec.parse(restored.encoding).inputs):
+        metadata["columns"] = names
     serialized = graph.content(metadata)
     parity.require(serialized, restored, partial(gpt.empty_cache, weights) if cached else None)
     return serialized

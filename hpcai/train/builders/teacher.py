@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import numpy as np
@@ -10,13 +9,15 @@ import numpy as np
 from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.described import StoredModel
 from hpcai.comm.communicator import Communicator
-from hpcai.core import arena, strict_json
+from hpcai.core import arena
 from hpcai.core.xp import Array, to_library
 from hpcai.data import older
 from hpcai.data.dataset import Dataset
+from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import models, table, teacher
 from hpcai.nn.models import Model
+from hpcai.train.checkpoints import source_model
 from hpcai.train.groups import TeacherSettings
 
 LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
@@ -37,24 +38,9 @@ def require(place: str, dataset: Dataset, student: Model, has_class_weights: boo
     checkpoint = finding.newest(place)
     meta = older.completed(checkpoint.meta, checkpoint.path)
     weights.require_unquantised(path, meta, "a teacher")
-    teacher_inputs, student_inputs = meta["inputs"], dataset.inputs
-    if teacher_inputs["own_model"]:
+    if meta["inputs"]["own_model"]:
         raise CheckpointError(f"{path} has a model of your own; a teacher is one that --model names: {', '.join(table.MODELS)}")
-    if key := next((name for name in INPUT_KEYS if teacher_inputs[name] != student_inputs[name]), None):
-        raise CheckpointError(
-            f"{path} was trained on data with {key} {teacher_inputs[key]}, but this run has {key} {student_inputs[key]}"
-        )
-    if _without_statistics(meta.get("encoding")) != _without_statistics(json.loads(strict_json.dumps(dataset.encoding))):
-        raise CheckpointError(
-            f"{path} was trained on other columns, labels or scales than this run's data have; train both on the same rows"
-        )
-
-
-def _without_statistics(encoding: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Return the encoding without the statistics of the rows from which it was derived."""
-    return encoding and {
-        key: value for key, value in encoding.items() if key not in ("names", "largest", "whole", "pixels", "missing")
-    }
+    source_model.require_data(path, meta, DataSpec.of(dataset))
 
 
 def with_teacher(

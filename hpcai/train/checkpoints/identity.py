@@ -13,8 +13,10 @@ from hpcai.core import log
 from hpcai.core.text import short_repr
 from hpcai.data.fingerprint import Contents
 from hpcai.data.fingerprint import changed as changed_data
+from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError
 from hpcai.nn.table import MODELS
+from hpcai.train.checkpoints import source_model
 from hpcai.train.options import own_name
 from hpcai.train.options.options import RENAMED
 from hpcai.train.options.record import OptionsRecord
@@ -98,6 +100,8 @@ def check(checkpoint: CheckpointReader, record: OptionsRecord, replica: Replica)
         raise CheckpointError(
             f"checkpoint {checkpoint.path} was made with {difference}; give the same options, or start afresh without --resume"
         )
+    data = DataSpec.parse(replica.inputs | (replica.encoding or {}))
+    source_model.require_data(f"checkpoint {checkpoint.path}", checkpoint.meta, data, transfer=True)
     for entry in replica.persistent():
         if entry.placement not in ("replicated", "shard") or entry.array is None:
             continue

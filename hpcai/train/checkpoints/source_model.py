@@ -1,12 +1,16 @@
-"""Opens the model that --weights names, and checks it against the run's model."""
+"""Opens the model that --weights names, and checks it against the run's model and data."""
 
 from __future__ import annotations
+
+from typing import Any
 
 from hpcai.checkpoint import adapters, finding, weights
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.comm.communicator import Communicator
-from hpcai.errors import CheckpointError
+from hpcai.core import log
+from hpcai.data.spec import DataSpec, require_match
+from hpcai.errors import CheckpointError, DataError
 from hpcai.nn import models
 from hpcai.nn.models import Model
 
@@ -33,6 +37,16 @@ def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:
             "give the options that made the checkpoint's model"
         )
     return checkpoint
+
+
+def require_data(where: str, meta: dict[str, Any], data: DataSpec, transfer: bool = False) -> None:
+    """Compare a checkpoint's model with the run's data by `require_match`, and print its warnings. Raises: CheckpointError."""
+    try:
+        warnings = require_match(DataSpec.of_checkpoint(meta), data, where, transfer)
+    except DataError as error:
+        raise CheckpointError(str(error)) from None
+    for warning in warnings:
+        log.warn(warning)
 
 
 def _shape(shapes: dict[str, tuple[int, ...]], name: str) -> str:

@@ -8,11 +8,13 @@ import numpy as np
 
 from hpcai.data import augment
 from hpcai.data.dataset import Dataset
+from hpcai.data.spec import DataSpec
 from hpcai.errors import UsageError
 from hpcai.nn.table import LANGUAGE, ModelSpec
 from hpcai.parallel import mesh, schedules, stages
 from hpcai.train import early_stopping
 from hpcai.train.builders import base_model, device, own_codec, parts, teacher, user_objects
+from hpcai.train.checkpoints import source_model
 from hpcai.train.options import compatibility, own_name, rank_limits
 from hpcai.train.options.options import Options
 from hpcai.train.planning import from_options
@@ -52,8 +54,13 @@ def require_data(options: Options, dataset: Dataset, ranks: int) -> None:
         parts.require_matrices(parts.build_model(model, dataset))
     if options.device != "auto":
         require_own_objects(options, dataset, ranks, options.device)
+    origins = from_options.origins(options)
+    if options.weights and not dataset.context and not origins.has_checkpoints():  # a resumed run has its own parameters
+        source_model.require_data(
+            f"--weights {options.weights}", origins.readable_parent_meta(), DataSpec.of(dataset), transfer=True
+        )
     if lora := from_options.lora(options):
-        base_model.require(lora, from_options.origins(options), parts.build_model(model, dataset))
+        base_model.require(lora, origins, parts.build_model(model, dataset))
     if options.teacher:
         teacher.require(options.teacher, dataset, parts.build_model(model, dataset), model.has_class_weights)
 

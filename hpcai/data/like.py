@@ -1,0 +1,220 @@
+"""Gives a data set in memory an earlier model's order of columns, scales, class numbers and target scale."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from math import prod
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.text import name_list
+from hpcai.core.xp import Array
+from hpcai.data import arrays
+from hpcai.data.dataset import Dataset
+from hpcai.data.options import DataOptions
+from hpcai.data.preprocessing import Task, decoded, scale_of
+from hpcai.data.sparse import SparseRows
+from hpcai.data.spec import UNSCALED, DataSpec, class_positions, classes_like, column_positions, scale_fields
+
+MAX_GROWTH = 10
+"""Inputs without names count as being in a model's unit if they are at most this many times as large as those that it saw."""
+
+FAR_TARGETS = 100
+"""Targets that lie further from the model's mean, in its standard deviations, get a warning."""
+
+
+def load_like(load: Callable[[DataOptions], Dataset], options: DataOptions) -> Dataset:
+    """Return the data set that `load` reads, like the model of `options.like` if there is one."""
+    dataset = load(options)
+    if options.like is None:
+        return dataset
+    model = DataSpec.parse(options.like)
+    before = DataSpec.of(dataset)
+    dataset = read_like(dataset, model, options.task)
+    after = DataSpec.of(dataset)
+    if "columns" in after.encoding and (before.scales != after.scales or scale_fields(before.label) != scale_fields(after.label)):
+        # A resumed run scales the table's cells once, and must get the same bits.
+        return read_like(load(options._replace(like=dict(after.encoding))), model, options.task)
+    return dataset
+
+
+def read_like(dataset: Dataset, model: DataSpec, task: Task | None = None) -> Dataset:
+    """Return the data set as the model's run would have read it. What does not fit stays as it is, for `require_match`.
+
+    task: the one that the user asked for. Guesses rest on the test samples, since the training samples may be private.
+    """
+    if dataset.context or model.context or not model.shape:
+        return dataset
+    if dataset.samples is None:
+        dataset = _inputs_like(dataset, model)
+    elif not all(isinstance(part, SparseRows) for part in dataset.samples):
+        return dataset
+    elif not DataSpec.of(dataset).inputs:  # a file may lack the last features
+        dataset = dataset._replace(features=max(dataset.features, model.features))
+    if task and bool(model.classes) != bool(dataset.classes):
+        return dataset
+    return _classes_like(dataset, model) if model.classes else _target_like(dataset, model)
+
+
+def _inputs_like(dataset: Dataset, model: DataSpec) -> Dataset:
+    data = DataSpec.of(dataset)
+    positions = column_positions(model.inputs, data.inputs)
+    if positions and min(positions) >= 0:
+        if not (model.is_numeric and data.is_numeric):
+            return dataset
+        return _scaled_like(_with_columns(dataset, positions), model)
+    return _scaled_like(dataset, model) if _has_same_unit(dataset, model) else dataset
+
+
+def _with_columns(dataset: Dataset, positions: list[int]) -> Dataset:
+    """Return a data set of named numbers with these columns, in this order."""
+    names = DataSpec.of(dataset).inputs
+    if positions == [*range(len(names))]:
+        return dataset
+    encoding = dict(dataset.encoding or {})
+    for key in {"columns", "names", "scales"} & set(encoding):
+        encoding[key] = [encoding[key][position] for position in positions]
+    dataset = arrays.map_inputs(dataset, lambda x: x.take(positions, 1))
+    if unused := [names[position] for position in sorted(set(range(len(names))) - set(positions))]:
+        warning = f"not used, since the checkpoint's model does not take them: the columns {name_list(unused)}"
+        dataset = dataset._replace(warnings=(*dataset.warnings, warning))
+    return dataset._replace(shape=(len(positions),), encoding=encoding)
+
+
+def _has_same_unit(dataset: Dataset, model: DataSpec) -> bool:
+    """Return whether inputs that meet the model by position are numbers as its run read them, and not already scaled."""
+    data = DataSpec.of(dataset)
+    if dataset.x_test.dtype == np.uint8 and model.scale != 1 and model.shift == data.shift:
+        return True
+    is_other_table = "columns" in data.encoding and (model.inputs or not data.inputs)
+    if prod(model.shape) != prod(data.shape) or model.features or not data.is_numeric or is_other_table:
+        return False
+    if "scales" in model.encoding:
+        return True
+    x = _unscaled(dataset.x_test[: arrays.INSPECTED_ROWS], data)
+    if model.scales:  # a model of a table also takes arrays of standardized features
+        return _distance_from_standard(scale_of(model.scales).apply(x)) <= _distance_from_standard(x) + 1
+    if model.scale != 1:
+        return bool(np.allclose(x, x.round(), atol=1e-3) and x.min() > -0.5 and 1 < x.max().round() <= arrays.MAX_PIXEL)
+    is_in_range = float(np.abs(x).max()) <= MAX_GROWTH * model.encoding.get("largest", 0)
+    return bool(is_in_range and (data.scale == 1 or model.encoding.get("whole")))
+
+
+def _distance_from_standard(x: Array) -> float:
+    """Return by how many powers of 2 the root mean square of the columns that vary differs from 1, summed over them."""
+    varying = x[:, x.min(0) < x.max(0)].astype(np.float64)
+    return float(np.abs(np.log2(np.square(varying).mean(0))).sum() / 2)
+
+
+def _unscaled(x: Array, data: DataSpec) -> Array:
+    """Return rows as they were before they were standardized."""
+    if not data.scales:
+        return x
+    mean, std, exponent = scale_of(data.scales)
+    return np.ldexp(x * std + mean, exponent)
+
+
+def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
+    """Return the data set with the model's scales, by position."""
+    data = DataSpec.of(dataset)
+    encoding = dict(dataset.encoding or {"label": None})
+    if "columns" in encoding:
+        scales = model.scales or [model.common_scale] * len(data.inputs)
+        if scales == data.scales:
+            return dataset
+        encoding["columns"] = [_with_scale(column, scale) for column, scale in zip(data.columns, scales, strict=True)]
+        dataset = arrays.map_inputs(dataset, lambda x: scale_of(scales).apply(_unscaled(x, data)).astype(np.float32))
+        return dataset._replace(encoding=encoding)
+    if data.scale != model.scale:
+        notes = [note for note in dataset.notes if arrays.SCALED not in note]
+        if model.scale == 1:
+            encoding |= {"largest": float(dataset.x_test.max()), "whole": True}
+            dataset = dataset._replace(encoding=encoding)
+        else:
+            notes.append(f"x: {arrays.SCALED} from 0 to {2 / model.scale:.0f}, as in the checkpoint")
+        dataset = dataset._replace(scale=model.scale, shift=model.shift, notes=tuple(notes))
+    return arrays.with_scales(dataset, model.scales) if model.scales and not data.scales else dataset
+
+
+def _with_scale(column: dict[str, Any], scale: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in column.items() if key != "exponent"} | scale
+
+
+def _classes_like(dataset: Dataset, model: DataSpec) -> Dataset:
+    data = DataSpec.of(dataset)
+    if not data.classes:
+        return _as_classes(dataset, model) if data.label.get("kind") == "number" else dataset
+    own = data.class_names or [*range(data.classes)]
+    if not data.class_names and min(class_positions(own, model.class_names)) < 0:
+        return dataset
+    classes = classes_like(model, own)
+    if classes == own:
+        return dataset
+    numbers = np.array(class_positions(own, classes))
+    if dataset.class_weights is not None:
+        weights = np.ones(len(classes))
+        weights[numbers] = dataset.class_weights[: len(own)]
+        dataset = dataset._replace(class_weights=weights)
+    return _with_label(dataset, data.label | {"kind": "classes", "values": classes}, lambda y: numbers[y])
+
+
+def _as_classes(dataset: Dataset, model: DataSpec) -> Dataset:
+    """Return a regression as a classification if all its targets are classes of the model: a few rows look like numbers."""
+    label = DataSpec.of(dataset).label
+    classes = model.class_names or [*range(model.classes)]
+
+    def numbers(y: Array) -> Array:
+        values, inverse = np.unique(decoded(y, 0, label).round(6), return_inverse=True)
+        return np.array(class_positions(values.tolist(), classes), np.int64)[inverse]
+
+    if any((numbers(y) < 0).any() for y in _targets(dataset).values()):
+        return dataset
+    kept = {key: value for key, value in label.items() if key not in UNSCALED}
+    return _with_label(dataset, kept | {"kind": "classes", "values": classes}, numbers)
+
+
+def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
+    data = DataSpec.of(dataset)
+    is_other = model.target and data.target and column_positions([model.target], [data.target]) != [0]
+    are_numbers = data.label.get("kind") in ("number", "classes") and not any(isinstance(name, str) for name in data.class_names)
+    if model.label.get("kind") != "number" or is_other or not are_numbers:
+        return dataset
+    scale = scale_fields(model.label)
+    if not data.classes and scale == scale_fields(data.label):
+        return dataset
+
+    def rescaled(y: Array) -> Array:
+        values = np.array(data.class_names, np.float64)[y] if data.classes else decoded(y, 0, data.label)
+        return scale_of([scale]).apply(values[:, None])
+
+    kept = {key: value for key, value in data.label.items() if key not in ("values", "boolean")}
+    dataset = _with_label(dataset, _with_scale(kept | {"kind": "number"}, scale), rescaled)
+    if dataset.samples is None and (distance := np.median(np.abs(dataset.y_test))) > FAR_TARGETS:
+        warning = f"y is {distance:.3g} standard deviations from the targets of the checkpoint's model; give y in their unit"
+        return dataset._replace(warnings=(*dataset.warnings, warning))
+    return dataset
+
+
+def _targets(dataset: Dataset) -> dict[str, Array]:
+    """Return the arrays of targets by their fields. The splits of sparse rows share one matrix."""
+    if dataset.samples is not None:
+        return {"labels": dataset.samples[0].matrix.labels}
+    return {side: y for side in ("y_train", "y_test", "y_validation") if (y := getattr(dataset, side)) is not None}
+
+
+def _with_label(dataset: Dataset, label: dict[str, Any], convert: Callable[[Array], Array]) -> Dataset:
+    """Return the data set with another encoding of its label. convert: turns the old targets into the new ones."""
+    fields: dict[str, Any] = {name: convert(y) for name, y in _targets(dataset).items()}
+    if dataset.samples is not None:
+        matrix = dataset.samples[0].matrix._replace(**fields)
+        fields = {"samples": tuple(SparseRows(matrix, part.index) for part in dataset.samples)}
+    if label["kind"] == "classes":
+        fields |= {"classes": max(2, len(label["values"])), "target_unit": 1.0}
+        note = f"y: the classes {name_list([*map(str, label['values'])])}, numbered as in the checkpoint"
+    else:
+        fields |= {"classes": 0, "target_unit": float(np.ldexp(label["deviation"], label.get("exponent", 0)))}
+        note = "y: regression, scaled as in the checkpoint"
+    others = filter(None, (re.sub(r"(^|; )y: .*", "", other) for other in dataset.notes))
+    return dataset._replace(**fields, encoding=(dataset.encoding or {}) | {"label": label}, notes=(*others, note))
