@@ -1,54 +1,26 @@
-"""A data set: its training, test and validation samples, and how they become the batches that a model sees."""
+"""A data set: its training, test and validation samples, and the source of each split."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai import ops
-from hpcai.core.text import counted, name_list
-from hpcai.core.xp import Array, namespace
-from hpcai.errors import DataError
-from hpcai.ops import foreign
-from hpcai.ops.signature import converting, takes
+from hpcai.core.text import name_list
+from hpcai.core.xp import Array
+from hpcai.data.source import ObjectSource, RowSource, SampleSource, TextSource, WindowSource
+from hpcai.data.source import Samples as Samples
+from hpcai.data.source import batch_into as batch_into
+from hpcai.data.source import check_batch as check_batch
+from hpcai.data.source import take_samples as take_samples
+from hpcai.data.source import windows as windows
 
 _COUNT_STEP = 1 << 20
 """The number of values that are counted at a time."""
 
 
-class Samples(Protocol):
-    """The protocol of objects that produce samples on request, for data that is not an array in memory.
-
-    Every rank has its own object, and asks it for its shard of each batch.
-    """
-
-    def __len__(self) -> int:
-        """Return the number of samples, which is the same on all ranks."""
-
-    def take(self, index: Array, /) -> tuple[Any, Any]:
-        """Return (x, target) of the samples `index`, (b,) i64: arrays with a row for each sample, in that order.
-
-        x: (b, ...) floats, which become the run's dtype, or integers. target: (b,) integers below `classes`, (b, context) tokens,
-        or (b, k) regression targets. The same indices give the same samples on every rank.
-        """
-
-
-class OrderedSamples:
-    """The base of Samples that decide their own order, and that the ranks fetch together."""
-
-    gives_integers = False
-    """Whether x are whole numbers, which a model gets as they are."""
-
-    def share(
-        self, step: int, batch: int, seed: int, cut: Callable[[int], tuple[int, int]], division: Hashable
-    ) -> tuple[Array, Array, Array, int]:
-        """Return x, the targets and the indices of this rank's share of a step, and the global batch's length. Collective.
-
-        cut(n) returns where the share starts and stops in n samples. division: changes on all ranks if any rank's `cut` does.
-        """
-        raise NotImplementedError
+OrderedSamples = SampleSource
 
 
 class Dataset(NamedTuple):
@@ -94,6 +66,23 @@ class Dataset(NamedTuple):
     features: int = 0
     bytes_a_token: float = 1.0
     sample_weights: Array | None = None
+
+    def source(self, train: bool = True) -> SampleSource:
+        """Return the source of the training or the test samples. For the validation samples see `validating`."""
+        if self.samples:
+            samples = self.samples[0 if train else 1]
+            if isinstance(samples, SampleSource):
+                return samples
+            return ObjectSource(samples, None if self.features else self.shape, self.classes)
+        x = self.x_train if train else self.x_test
+        y = self.y_train if train else self.y_test
+        if not self.context:
+            return RowSource(x, y, self.shape, self.scale, self.shift)
+        if self.is_packed:
+            return WindowSource(x, y)
+        if x.ndim == 2:
+            return WindowSource(x[:, :-1], x[:, 1:])
+        return TextSource(x, self.context, train)
 
     @property
     def is_packed(self) -> bool:
@@ -141,17 +130,13 @@ class Dataset(NamedTuple):
 
     @property
     def train_samples(self) -> int:
-        """The number of training samples. A text has one window fewer than would fit, so the first can begin at any `phase`."""
-        if self.samples is not None:
-            return len(self.samples[0])
-        return len(self.x_train) // self.context - 1 if self.context and self.x_train.ndim == 1 else len(self.x_train)
+        """The number of training samples."""
+        return len(self.source())
 
     @property
     def test_samples(self) -> int:
         """The number of samples for testing."""
-        if self.samples is not None:
-            return len(self.samples[1])
-        return (len(self.x_test) - 1) // self.context if self.context and not self.is_packed else len(self.x_test)
+        return len(self.source(train=False))
 
     @property
     def targets_a_sample(self) -> int:
@@ -211,60 +196,14 @@ def take(dataset: Dataset, index: Array, rows: Array, train: bool = True, phase:
     index, rows: arrays of the same library as the data. rows: a buffer for x, which also sets its dtype. phase: the token of a
     text at which window 0 begins.
     """
-    if dataset.samples is not None:
-        x, target = take_samples(dataset.samples, index, rows.dtype, train)
-        shape = x.shape[1:] if dataset.features else dataset.shape  # sparse samples are as long as the longest of them
-        check_batch(x, target, shape, dataset.classes)
-        return x, target
-    x, y = (dataset.x_train, dataset.y_train) if train else (dataset.x_test, dataset.y_test)
-    if dataset.is_packed:
-        return x[index].astype(np.int64), y[index].astype(np.int64)
-    if dataset.context and x.ndim == 2:
-        return x[index, :-1].astype(np.int64), x[index, 1:].astype(np.int64)
-    if dataset.context:
-        return windows(x, index, dataset.context, phase)
-    if len(x) != len(y):
-        raise ValueError(f"take expected a label for each row, got {len(y)} for {len(x)}")
-    return batch_into(rows, x, index, dataset), y[index]
-
-
-@converting
-@takes(
-    content="u8|u16|u32 n",
-    index="i64 b <max(0,(n-phase-1)//context)",
-    where={"context >= 1": "windows of 1 token at least", "phase >= 0": "a phase from 0"},
-)
-def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple[Array, Array]:
-    """Return windows of tokens, and the token after each: two (b, context) i64 arrays. Window i begins at phase + i * context.
-
-    >>> windows(np.frombuffer(b"abcdefg", np.uint8), np.array([1]), 2)
-    (array([[ 99, 100]]), array([[100, 101]]))
-    """
-    xp = namespace(content)
-    positions = phase + index[:, None] * context + xp.arange(context + 1)
-    tokens = content[positions].astype(np.int64)
-    return xp.ascontiguousarray(tokens[:, :-1]), xp.ascontiguousarray(tokens[:, 1:])
-
-
-@converting
-@takes(
-    out="T capacity k",
-    rows="u8|bool|f32|f64 n k",
-    index="i64 b <n",
-    writes="out",
-    where={"b <= capacity": "a buffer that holds the batch"},
-)
-def batch_into(out: Array, rows: Array, index: Array, dataset: Dataset) -> Array:
-    """Fill the first len(index) rows of `out` with scaled and shifted samples, and return them as (b, *dataset.shape)."""
-    ops.gather_into.trusted(out[: len(index)], rows, index, dataset.scale, dataset.shift)
-    return out[: len(index)].reshape(len(index), *dataset.shape)
+    return dataset.source(train).read(index, rows, phase)
 
 
 def constant_score(dataset: Dataset) -> float | None:
     """Return the test score of a predictor that ignores its input: the accuracy of the most common training label, or for
     regression the mean squared error of the training mean. None if the targets are not in memory.
     """
-    if dataset.samples is not None:
+    if not dataset.source().in_memory:
         return None
     if dataset.is_packed:
         train, test = (y[y >= 0] for y in (dataset.y_train, dataset.y_test))
@@ -289,41 +228,3 @@ def hold_out(n: int, fraction: float = 0.2) -> tuple[Array, Array]:
     order = np.random.Generator(np.random.Philox(key=[0, n])).permutation(n)
     cut = n - max(1, int(n * fraction))
     return order[:cut], order[cut:]
-
-
-def take_samples(samples: tuple[Samples, ...], index: Array, dtype: Any, train: bool = True) -> tuple[Array, Array]:
-    """Return (x, target) of the samples `index`: x in `dtype` or i64, target in f64 or i64.
-
-    Raises: DataError unless the object returns numbers with a row for each sample.
-    """
-    source = samples[0 if train else 1]
-    requested = index if len(index) else np.zeros(1, np.int64)  # a shard may be empty, which few objects expect
-    x, target = (foreign.as_numpy(array) for array in source.take(requested))
-    if len(x) != len(requested) or len(target) != len(requested) or x.ndim < 2:
-        raise DataError(
-            f"take gave x of shape {x.shape} and targets of shape {target.shape} for {counted(len(requested), 'sample')}; "
-            f"expected ({len(requested)}, ...) and ({len(requested)},) or ({len(requested)}, k)"
-        )
-    if x.dtype.kind not in "fiub" or target.dtype.kind not in "fiu":
-        raise DataError(f"take gave x of {x.dtype} and targets of {target.dtype}; expected numbers")
-    x = np.ascontiguousarray(x, dtype if x.dtype.kind == "f" else np.int64)
-    target = np.ascontiguousarray(target, np.float64 if target.dtype.kind == "f" else np.int64)
-    return x[: len(index)], target[: len(index)]
-
-
-def check_batch(x: Array, target: Array, shape: tuple[int, ...], classes: int) -> None:
-    """Raise DataError for samples whose shape is not `shape`, that of the first sample, and for labels that are not classes."""
-    if len(x) and x.shape[1:] != shape:
-        raise DataError(f"take gave samples of shape {x.shape[1:]}, but before of shape {shape}; expected one shape")
-    if not classes and target.dtype.kind == "i" and target.ndim == 1:
-        raise DataError(
-            "take gave whole numbers as targets, but the objects have no attribute classes (how many); give it, or floats"
-        )
-    if classes and (target.dtype.kind != "i" or (target.ndim == 2 and x.dtype.kind == "f")):
-        actual = f"{target.dtype} of shape {target.shape}"
-        raise DataError(f"take gave targets of {actual}; expected whole numbers from 0 to below the {classes} classes, (b,)")
-    if classes and target.dtype.kind == "i" and target.ndim == 1 and len(target):
-        lowest, highest = int(target.min()), int(target.max())
-        if lowest < 0 or highest >= classes:
-            wrong = lowest if lowest < 0 else highest
-            raise DataError(f"take gave the label {wrong}; expected whole numbers from 0 to below the {classes} classes")

@@ -154,7 +154,8 @@ class Role(NamedTuple):
 
     group: the ranks that sum gradients and losses; groups: the number of such groups that divide a global batch; portion: the
     index of this rank's part of a global batch, and the number of parts; servers: how many ranks, the last ones, are parameter
-    servers; lockstep: whether all ranks make each step together.
+    servers; lockstep: whether all ranks make each step together; asynchronous: whether the ranks' speeds decide which
+    parts of which steps a rank computes.
     """
 
     group: Communicator
@@ -162,6 +163,7 @@ class Role(NamedTuple):
     portion: tuple[int, int]
     servers: int = 0
     lockstep: bool = True
+    asynchronous: bool = False
 
 
 class Batch(NamedTuple):

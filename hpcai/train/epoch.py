@@ -16,7 +16,7 @@ from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import sharding
-from hpcai.data.dataset import Dataset, take
+from hpcai.data.dataset import Dataset
 from hpcai.errors import RankMismatch
 from hpcai.inference.metrics import MAX_LISTED, MetricAccumulator, RegressionMoments, class_metrics, regression_metrics
 from hpcai.inference.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor
@@ -32,7 +32,7 @@ from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
 from hpcai.train.reporting import trace
 from hpcai.train.setup import data
-from hpcai.train.training import Training, sample_buffer
+from hpcai.train.training import Training
 
 MAX_MERGED_IN_ORDER = 256
 """Up to this many ranks, rank 0 merges their regression errors in the order of the ranks. More ranks merge them in a tree."""
@@ -254,11 +254,12 @@ def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, A
     size = max(1, min(BATCH_SIZE // dataset.targets_a_sample, MAX_ELEMENTS // elements))
     start = sharding.shard_start(dataset.test_samples, mesh.dp.rank, mesh.dp.size, shares=replica.shares)
     stop = sharding.shard_start(dataset.test_samples, mesh.dp.rank + 1, mesh.dp.size, shares=replica.shares)
-    index = namespace(dataset.x_test).arange(start, stop)
+    source = dataset.source(train=False)
+    buffer = source.new_buffer(size, replica.params.dtype)
+    index = namespace(buffer).arange(start, stop)
     longest = int(mesh.dp.allreduce(np.array([len(index)]), "max")[0])
-    buffer = sample_buffer(dataset, size, replica)
     for begin in range(0, longest, size):
-        x, target = (to_library(array, xp) for array in take(dataset, index[begin : begin + size], buffer, train=False))
+        x, target = (to_library(array, xp) for array in source.read(index[begin : begin + size], buffer))
         yield x.copy() if mesh.pp.size > 1 else x, target  # a pipeline holds several batches at once
 
 

@@ -206,7 +206,7 @@ def _share_of(training: Training, own: Batch, part: int, replayer: int) -> Batch
     or random, so their samples are sent.
     """
     replica, dp = training.replica, training.replica.mesh.dp
-    if training.dataset.samples is None:
+    if training.dataset.source().in_memory:
         most = -(-own.samples * max(replica.shares or [1]) // (sum(replica.shares) or dp.size))
         rows = sample_buffer(training.placed, most, replica)
         return Batch(own.step, *batch_of(training.placed, training.batching, replica, own.step, rows, part))

@@ -66,6 +66,8 @@ def run_to_end(options: Options, comm: Communicator, sinks: Sequence[Sink] = (),
         options = files.complete_on_root(options, comm)
         membership = _prepare_ranks(options, comm)
         draft, dataset = resolve.draft(options, comm, membership.target_size)
+        if draft.failures.elastic == "grow":
+            comm.on_root(lambda: newcomers.require_data(options.data, dataset))
 
         ranks = spares.training_ranks(draft, dataset, membership, comm)
         if ranks is None:  # a spare rank waits until another one fails
@@ -267,6 +269,7 @@ def _train(training: Training) -> None:
     """Make all remaining steps, with the work between them."""
     budget.settle(training)
     try:
+        training.bind_source()
         after_step(training)
         for _ in training.run.remaining_steps(training.total):
             _step(training)

@@ -55,7 +55,7 @@ def queued_step(training: Training) -> None:
 
     def prefetch() -> None:
         # Loaders and users' objects may call a communicator, which the other thread is using now.
-        if training.dataset.samples is None and not training.is_due(step + 1):
+        if training.dataset.source().in_memory and not training.is_due(step + 1):
             batches.prefetch(step + 1)
 
     try:

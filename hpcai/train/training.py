@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,7 +15,8 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import augment, sharding, transforms
-from hpcai.data.dataset import Dataset, OrderedSamples, take
+from hpcai.data.dataset import Dataset
+from hpcai.data.source import BatchDivision
 from hpcai.data.text import Tokens
 from hpcai.monitor.steps import KEPT_STEPS
 from hpcai.nn.losses import beside_weights
@@ -137,7 +138,7 @@ class Training:
         """The folder that the run writes into."""
         return self.plan.outputs.folder
 
-    @property
+    @cached_property
     def per_epoch(self) -> int:
         """Steps in an epoch."""
         return sharding.steps_per_epoch(self.dataset.train_samples, self.batching.size)
@@ -176,6 +177,14 @@ class Training:
         self._give_state_to_run()
         self.run.switch_to(state.comm, state.progress.step)
         self.reporter.switch_ranks(state.replica, state.progress)
+
+    def bind_source(self) -> None:
+        """Let the present ranks share the training samples. The other splits are read by index, which needs no ranks.
+
+        Collective.
+        """
+        with self.replica.together():
+            self.dataset.source().bind(self.comm, self.replica.role.asynchronous)
 
     def _give_state_to_run(self) -> None:
         self.replica.votes = self.run.votes
@@ -280,22 +289,12 @@ def take_batch(
     dataset: Dataset, batching: Batching, replica: Replica, step: int, rows: Array, part: int | None = None
 ) -> tuple[Array, Array, int]:
     """Return what `batch_of` does, but in the library of the data."""
-    (rank, parts), grain, shares = replica.role.portion, replica.grain or 1, tuple(replica.shares)
-    rank = rank if part is None else part
-    epoch = step // sharding.steps_per_epoch(dataset.train_samples, batching.size)
-    if dataset.samples is not None and isinstance(ordered := dataset.samples[0], OrderedSamples):
-
-        def cut(n: int) -> tuple[int, int]:
-            start, stop = (min(n, sharding.shard_start(n, end, parts, grain, shares)) for end in (rank, rank + 1))
-            return start, stop
-
-        x, target, index, total = ordered.share(step, batching.size, batching.seed, cut, (parts, grain, shares))
-        x = x.astype(rows.dtype, copy=False) if x.dtype.kind == "f" else x
-    else:
-        batch = sharding.global_batch(dataset.train_samples, batching.size, batching.seed, step, namespace(dataset.x_train))
-        index, total = sharding.shard(batch, rank, parts, grain, shares), len(batch)
-        x, target = take(dataset, index, rows, phase=sharding.phase(dataset.context, batching.seed, epoch))
+    own_part, parts = replica.role.portion
+    division = BatchDivision(batching.size, batching.seed, parts, replica.grain or 1, tuple(replica.shares))
+    source = dataset.source()
+    x, target, index, total = source.share(step, division, own_part if part is None else part, rows)
     if batching.augmentations:
+        epoch = step // sharding.steps_per_epoch(len(source), batching.size)
         seeds = transforms.sample_seeds(batching.seed, epoch, to_host(index))
         x = augment.augmented(batching.augmentations, x, seeds, dataset.shift, batching.channels_first)
     if dataset.sample_weights is not None:
@@ -304,7 +303,5 @@ def take_batch(
 
 
 def sample_buffer(dataset: Dataset, samples: int, replica: Replica) -> Array:
-    """Return a buffer for this many samples, (samples, features); (0, ...) for text and objects' samples, which need none."""
-    xp, needs_none = namespace(dataset.x_train), dataset.context or dataset.samples is not None
-    buffer: Array = xp.empty((0 if needs_none else samples, dataset.x_train.shape[-1]), replica.params.dtype)
-    return buffer
+    """Return a buffer for this many samples; see SampleSource.new_buffer."""
+    return dataset.source().new_buffer(samples, replica.params.dtype)

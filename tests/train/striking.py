@@ -15,6 +15,8 @@ from hpcai.comm import rank_failure
 from hpcai.comm.rank_failure import Membership
 from hpcai.comm.transport.mpi.survivors import SurvivorTransport
 from hpcai.comm.watchdog import watch
+from hpcai.data.loading.file_source import FileSource
+from hpcai.data.loading.store import SampleStore
 from hpcai.errors import RankFailed
 from hpcai.strategies import sync_points
 from hpcai.strategies.decentralised import local_sgd
@@ -61,6 +63,9 @@ def strike(rank, phase, at, how):
 
 
 PLACES = {
+    "filling": (SampleStore, "_write"),
+    "fetching": (SampleStore, "_local"),
+    "binding": (FileSource, "bind"),
     "backward": (step, "cut_micro_batches"),
     "reducing": (step, "reduce_bucket"),
     "deciding": (step, "decide_step"),

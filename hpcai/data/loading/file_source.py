@@ -2,25 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Hashable, Sequence
+import functools
+from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 import numpy as np
 
+from hpcai.comm import votes
+from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import sharding
-from hpcai.data.dataset import OrderedSamples
 from hpcai.data.loading import columns as forms
+from hpcai.data.loading import order
 from hpcai.data.loading.batches import Decoded, Decoder, OwnFunction
 from hpcai.data.loading.feed import Cut, Feed, Share
+from hpcai.data.loading.index import SourceIndex
+from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
+from hpcai.data.source import BatchDivision, SampleSource, take_samples
 from hpcai.data.transforms import Transform
 from hpcai.errors import DataError
 
 Convert = Callable[[dict[str, Array]], tuple[Array, Array]]
 
 
-class FileSource(OrderedSamples):
-    """The samples of a feed. `take` leaves out the transforms that are for training only."""
+class FileSource(SampleSource):
+    """The samples of a feed. Only `share` applies the transforms that are for training.
+
+    Attributes:
+        window: about the number of samples that are shuffled together; 0 for none.
+        plain: decodes samples without the transforms that are for training only.
+        convert: returns x and the targets for samples by column.
+        gives_integers: whether x are integers, which a model gets as they are.
+    """
+
+    in_files = True
+    gives_integers = False
+    convert: Convert
 
     def __init__(self, feed: Feed, steps: Sequence[Transform] = (), workers: int = 2, window: int = 0):
         self.feed = feed
@@ -28,9 +46,20 @@ class FileSource(OrderedSamples):
         self.plain = Decoder(feed.index, [step for step in steps if isinstance(step, OwnFunction) or not step.random])
         self._decoder = Decoder(feed.index, steps)
         self._workers = workers
-        self.convert: Convert
+        self._may_cache = feed.caches
+        self._is_asynchronous = False
         self._batches: Generator[Decoded] | None = None
-        self._next: tuple[Any, ...] = ()
+        self._next: tuple[int, BatchDivision] | None = None
+        self._order: _EpochOrder | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state without ranks and samples. The copy reads from storage until it is bound."""
+        return vars(self) | {"feed": (self.feed.index, self.feed.memory), "_batches": None, "_order": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        index, memory = state["feed"]
+        self.feed = Feed(index, LoaderRanks(), memory, False)
 
     def __len__(self) -> int:
         return self.feed.index.samples
@@ -41,7 +70,12 @@ class FileSource(OrderedSamples):
 
     def take(self, index: Array) -> tuple[Array, Array]:
         """See Samples."""
-        return self._converted(self.values(ids := np.asarray(index, np.int64)), ids)
+        ids = np.asarray(index, np.int64)
+        return self._converted(self.values(ids), ids)
+
+    def read(self, index: Array, buffer: Array, phase: int = 0) -> tuple[Array, Array]:
+        """See SampleSource."""
+        return take_samples((self,), index, buffer.dtype)
 
     def _converted(self, values: dict[str, Array], ids: Array) -> tuple[Array, Array]:
         """Return x and the targets. Raises: DataError, which names the first sample that does not fit."""
@@ -58,15 +92,90 @@ class FileSource(OrderedSamples):
                     raise DataError(f"{self.feed.index.describe(sample)}: {error}") from None
             raise
 
-    def share(self, step: int, batch: int, seed: int, cut: Cut, division: Hashable) -> tuple[Array, Array, Array, int]:
-        """See OrderedSamples."""
+    def share(self, step: int, division: BatchDivision, part: int, buffer: Array) -> tuple[Array, Array, Array, int]:
+        """See SampleSource."""
+        fetch = self._fetch_alone if self._is_asynchronous else self._fetch_together
+        decoded = fetch(step, division, functools.partial(division.bounds, part))
+        x, target = self._converted(decoded.values, decoded.ids)
+        if x.dtype.kind == "f":
+            x = x.astype(buffer.dtype, copy=False)
+        return x, target, decoded.ids, decoded.total
+
+    def _position(self, step: int, batch: int) -> tuple[int, int]:
+        """Return a step's epoch, and the number of that epoch's samples before it."""
         epoch, number = divmod(step, sharding.steps_per_epoch(len(self), batch))
-        if self._batches is None or not number or self._next != (step, batch, seed, division):
-            if self._batches is not None:
-                self._batches.close()
-            shares = self.feed.shares(seed, epoch, self.window, number * batch, len(self), batch, cut, with_ids=True)
-            self._batches = self._decoder.ahead(shares, seed, epoch, self._workers)
-        self._next = ()
+        return epoch, number * batch
+
+    def _fetch_together(self, step: int, division: BatchDivision, cut: Cut) -> Decoded:
+        epoch, start = self._position(step, division.batch)
+        if self._batches is None or not start or self._next != (step, division):
+            self._close()
+            shares = self.feed.shares(division.seed, epoch, self.window, start, len(self), division.batch, cut, with_ids=True)
+            self._batches = self._decoder.ahead(shares, division.seed, epoch, self._workers)
+        self._next = None  # an error ends the generator
         decoded = next(self._batches)
-        self._next = (step + 1, batch, seed, division)
-        return *self._converted(decoded.values, decoded.ids), decoded.ids, decoded.total
+        self._next = (step + 1, division)
+        return decoded
+
+    def _fetch_alone(self, step: int, division: BatchDivision, cut: Cut) -> Decoded:
+        epoch, start = self._position(step, division.batch)
+        if self._order is None or (self._order.seed, self._order.epoch) != (division.seed, epoch):
+            self._order = _EpochOrder(self.feed.index, division.seed, epoch, self.window)
+        total = min(division.batch, len(self) - start)
+        ids = self._order.ids(start + np.arange(*cut(total)))
+        return self._decoder.decode(Share(self.feed.peek(ids), ids, total), division.seed, epoch)
+
+    def _close(self) -> None:
+        if self._batches is not None:
+            self._batches.close()
+        self._batches = None
+
+    def bind(self, comm: Communicator, asynchronous: bool = False) -> None:
+        """See SampleSource. Asynchronous ranks serve no other node, so each node caches all samples if it can."""
+        self._close()
+        self._is_asynchronous = asynchronous
+        readers = comm.split_by_node() if asynchronous and len(comm.layout.nodes) > 1 else comm
+        if getattr(self.feed.ranks, "comm", None) is not readers:
+            self.feed = Feed(self.feed.index, CommunicatorRanks(readers), self.feed.memory, self._may_cache)
+        if not asynchronous:
+            return
+        store = self.feed.cache() if readers is comm else comm.on_all(self.feed.cache)
+        is_cached = votes.all_true(comm, store is not None and store.is_shared)
+        if not is_cached and comm.rank == 0:
+            log.warn(
+                f"{self.feed.index.name} is not cached on each node, so with an asynchronous strategy each rank reads most of "
+                "it in every epoch; allow more memory, or take a synchronous strategy"
+            )
+
+
+class _EpochOrder:
+    """The order that `Feed.shares` gives an epoch, for any positions."""
+
+    def __init__(self, index: SourceIndex, seed: int, epoch: int, window: int):
+        self.seed = seed
+        self.epoch = epoch
+        windows = order.windows(index.rows, index.sizes, seed, epoch, window, index.size + 1)
+        self._stops = np.array([part.stop for part in windows])
+        self._lookup = functools.lru_cache(2)(lambda number: _window_lookup(index, windows[number], seed))
+
+    def ids(self, positions: Array) -> Array:
+        """Return the samples at these positions."""
+        ids = np.empty_like(positions)
+        windows = np.searchsorted(self._stops, positions, "right")
+        for window in np.unique(windows).tolist():
+            inside = windows == window
+            ids[inside] = self._lookup(window)(positions[inside])
+        return ids
+
+
+def _window_lookup(index: SourceIndex, window: order.OrderWindow, seed: int) -> Callable[[Array], Array]:
+    """Return the function that gives the samples at those positions of an epoch which lie in this window."""
+    permuted = order.permutation(window.stop - window.start, seed, window.stream)
+    ends = np.cumsum(index.rows[window.blocks])
+    shifts = index.starts[window.blocks + 1] - ends
+
+    def lookup(positions: Array) -> Array:
+        numbers = permuted(positions - window.start)
+        return numbers + shifts[np.searchsorted(ends, numbers, "right")]
+
+    return lookup

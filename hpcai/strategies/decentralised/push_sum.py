@@ -118,7 +118,7 @@ def push_sum(inner: Strategy) -> Strategy:
         state.resume_messages()
 
     def role(state: PushSum) -> Role:
-        return inner.role(state.inner)._replace(portion=(state.task.part, state.replicas.across.size))
+        return inner.role(state.inner)._replace(portion=(state.task.part, state.replicas.across.size), asynchronous=True)
 
     def run(state: PushSum, trainer: Trainer) -> bool:
         if trainer.step < state.replicas.warmup:

@@ -166,7 +166,10 @@ def _local_step(state: DivergedReplicas, trainer: Trainer, step: int) -> None:
     """Make a step, and record its report. A replica that has failed computes no more. It still takes part in the exchanges up to
     the next sync point, since the other replicas wait for it.
     """
-    progress, batch = state.progress, trainer.batch(step)
+    progress = state.progress
+    # Ranks fetch from files together, and a failure there must find them all at the same step.
+    with state.together() if trainer.dataset.source().in_files else contextlib.nullcontext():
+        batch = trainer.batch(step)
     report = StepReport(math.nan, 1, math.nan, 0.0, 0.0, trainer.votes.copy())
     state.step = step
     if progress.failure is None:

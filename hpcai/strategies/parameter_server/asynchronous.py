@@ -83,7 +83,7 @@ class Stale(Wrapped):
         """This rank's role. Each worker is a group of its own; a server's part of a batch is empty, behind the last."""
         parts = self.ledger.parts
         part = self.side.task.part if isinstance(self.side, ParameterWorker) else parts
-        return Role(self.group, parts, (part, parts), self.served.role.servers, lockstep=False)
+        return Role(self.group, parts, (part, parts), self.served.role.servers, lockstep=False, asynchronous=True)
 
     @property
     def mirror(self) -> ServerMirror | None:

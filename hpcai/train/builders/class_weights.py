@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import numpy as np
@@ -11,7 +12,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean, name_list
 from hpcai.core.xp import Array
 from hpcai.data import sharding
-from hpcai.data.dataset import Dataset, take_samples
+from hpcai.data.dataset import Dataset
 from hpcai.data.files import printable
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import losses
@@ -20,6 +21,9 @@ from hpcai.nn.models import Model
 
 COUNT_BATCH = 1024
 """The number of samples that are read at a time to count labels that are not in memory."""
+
+COUNT_ELEMENTS = 1 << 22
+"""The most values of those samples."""
 
 
 def resolve(requested: str | tuple[Any, ...] | None, dataset: Dataset, comm: Communicator) -> Dataset:
@@ -96,7 +100,7 @@ def _per_class(requested: tuple[Any, ...], names: list[str]) -> Array:
 
 def _counts(dataset: Dataset, comm: Communicator) -> Array:
     """Return (classes,) int64 counts of training samples. If samples are not in memory, each rank reads its shard. Collective."""
-    if dataset.samples is None:
+    if dataset.source().in_memory:
         return np.bincount(dataset.y_train, minlength=dataset.classes)
     start = sharding.shard_start(dataset.train_samples, comm.rank, comm.size)
     stop = sharding.shard_start(dataset.train_samples, comm.rank + 1, comm.size)
@@ -114,9 +118,10 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
 
 
 def _count_into(counts: Array, dataset: Dataset, index: Array) -> None:
-    assert dataset.samples is not None
-    for begin in range(0, len(index), COUNT_BATCH):
-        _, target = take_samples(dataset.samples, index[begin : begin + COUNT_BATCH], np.float32)
+    source = dataset.source()
+    batch = max(1, min(COUNT_BATCH, COUNT_ELEMENTS // math.prod(dataset.shape)))
+    for begin in range(0, len(index), batch):
+        _, target = source.gather(index[begin : begin + batch], np.float32)
         if target.ndim != 1 or target.dtype.kind != "i" or not ((target >= 0) & (target < dataset.classes)).all():
             raise DataError(
                 f"--class-weights balanced counts targets: whole numbers at least 0 and below {dataset.classes}; "

@@ -90,7 +90,7 @@ def to_device(dataset: Dataset, xp: Any) -> Dataset:
 
     Packed windows stay on the host, which derives their spans while it prefetches a batch.
     """
-    if xp is np or dataset.samples is not None or dataset.is_packed:
+    if xp is np or not dataset.source().in_memory or dataset.is_packed:
         return dataset
     arrays: dict[str, Any] = {name: array for name in ARRAYS if (array := getattr(dataset, name)) is not None}
     if FREE_TO_DATA_RATIO * sum(array.nbytes for array in arrays.values()) > device.free_bytes(xp):

@@ -62,7 +62,7 @@ def _added_tokens(base: CheckpointReader, tokenizer: str | None, vocabulary: int
 
 def _occurring(dataset: Dataset) -> Array:
     """Return for each token whether the training data have it. Streamed data may have any token."""
-    if dataset.samples is not None:
+    if not dataset.source().in_memory:
         return np.ones(dataset.classes, bool)
     tokens = dataset.x_train.reshape(-1)
     if dataset.is_packed:  # padding follows the last conversation of a window

@@ -26,7 +26,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data.arrays import from_arrays, from_samples, is_table
-from hpcai.data.dataset import Dataset, take
+from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
 from hpcai.data.validation import Validation, split
 from hpcai.errors import UsageError
@@ -92,9 +92,8 @@ def check_forward(name: str, model: Model, dataset: Dataset, divided: bool = Fal
     """
     if is_external(model):
         return
-    width = dataset.x_train.shape[-1]
     samples = np.arange(min(2, dataset.train_samples))
-    x, target = take(dataset, samples, np.empty((0 if dataset.context else len(samples), width), np.float32))
+    x, target = dataset.source().gather(samples, np.float32)
     x, target = to_library(x, xp), to_library(target, xp)
     where = "" if xp is np else " on a GPU"
     for layer, cache in zip(model.layers, caches(model), strict=True):
@@ -166,9 +165,8 @@ def require_sum(model: Model, initial: Array, dataset: Dataset, comm: Communicat
     if trial is None or dataset.train_samples < 2:
         return
     index = _spread_over_targets(dataset)
-    rows = np.empty((0 if dataset.context else len(index), dataset.x_train.shape[-1]), initial.dtype)
     (params,) = per_layer(model, initial)
-    comm.on_all(lambda: trial(params, *take(dataset, index, rows)))
+    comm.on_all(lambda: trial(params, *dataset.source().gather(index, initial.dtype)))
 
 
 COMPARED_SAMPLES = 8
@@ -186,8 +184,7 @@ def require_same_function(model: Model, initial: Array, dataset: Dataset, comm: 
     if is_external(model) and model.loss.trial is None:  # the loss of a batch may depend on the rank
         return
     index = np.linspace(0, dataset.train_samples - 1, min(COMPARED_SAMPLES, dataset.train_samples)).astype(np.int64)
-    rows = np.empty((0 if dataset.context else len(index), dataset.x_train.shape[-1]), initial.dtype)
-    samples = comm.on_all(lambda: take(dataset, index, rows))
+    samples = comm.on_all(lambda: dataset.source().gather(index, initial.dtype))
     x, target = comm.on_root(lambda: samples)  # a user's samples may be random
     params = initial.copy()
     zeros = params == 0  # they would hide the values that they multiply
@@ -234,7 +231,7 @@ def _spread_over_targets(dataset: Dataset) -> Array:
 
     If a loss gives some targets less weight, these targets are probably neighbours in this order.
     """
-    if dataset.context or dataset.samples is not None:
+    if dataset.context or not dataset.source().in_memory:
         return np.linspace(0, dataset.train_samples - 1, min(LOSS_CHECK_SAMPLES, dataset.train_samples)).astype(np.int64)
     labels = dataset.y_train.reshape(dataset.train_samples, -1)[:, 0]
     order = np.argsort(labels, kind="stable")

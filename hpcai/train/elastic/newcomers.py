@@ -5,6 +5,8 @@ Rank 0 sends a replacement the plan and the progress, and a new rank the data. T
 
 from __future__ import annotations
 
+import io
+import pickle
 import time
 from typing import Any, NamedTuple
 
@@ -12,11 +14,14 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.rank_failure import run_and_agree
 from hpcai.core import commands
+from hpcai.core.text import one_line
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
-from hpcai.errors import LaunchError, RankFailed
+from hpcai.data.loading.ranks import CommunicatorRanks
+from hpcai.errors import LaunchError, RankFailed, UsageError
 from hpcai.ops import blas
 from hpcai.train.history import Progress
+from hpcai.train.options import own_name
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Decided, Replica
 from hpcai.train.setup.data import broadcast_dataset, load_local
@@ -98,12 +103,54 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
     )
     comm.broadcast_object(invitation)
     if with_data:
-        broadcast_dataset(comm, lambda: training.dataset)
+        _send_dataset(comm, training.dataset)
     alive = set(range(training.comm.size))
     fresh = transfer.rebuild_replica(
         training.plan, training.dataset, comm, training.replica, alive, training.replica.decided, joined=True
     )
     return RankState(comm, fresh, training.progress)
+
+
+def _send_dataset(comm: Communicator, dataset: Dataset) -> None:
+    """Send the data set to new ranks. Of files they get the index, so they neither list nor scan them. Collective."""
+    if comm.broadcast_object(dataset.source().in_files):
+        CommunicatorRanks(comm).share(lambda: dataset)
+    else:
+        broadcast_dataset(comm, lambda: dataset)
+
+
+def _receive_dataset(comm: Communicator, plan: TrainingPlan) -> Dataset:
+    """Return the data set that the other ranks give to `_send_dataset`. Collective."""
+
+    def load() -> Dataset:
+        return load_local(plan.data, plan.origins)
+
+    in_files = comm.broadcast_object(False)
+    return CommunicatorRanks(comm).share(load) if in_files else broadcast_dataset(comm, load)
+
+
+def require_data(option: str, dataset: Dataset) -> None:
+    """Raise UsageError if new ranks could not get the data. option: the value of --data."""
+    source = dataset.source()
+    if source.in_files:
+        try:
+            _PortablePickler(io.BytesIO(), 5, buffer_callback=lambda array: None).dump(dataset)
+        except (pickle.PicklingError, AttributeError, TypeError) as error:
+            raise UsageError(
+                f"--elastic grow: expected transforms that new ranks can import, got another ({one_line(error)}); define it at "
+                "the top level of a module other than the script, or take --elastic shrink with --spare-ranks"
+            ) from None
+    elif not source.in_memory:
+        own_name.require_names({"--data": option})
+
+
+class _PortablePickler(pickle.Pickler):
+    """Refuses the script's own functions and classes, since a new rank does not run the script."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if getattr(value, "__module__", None) == "__main__":
+            raise pickle.PicklingError(f"the script defines {getattr(value, '__name__', type(value).__name__)}")
+        return NotImplemented
 
 
 class Invitation(NamedTuple):
@@ -133,7 +180,7 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     assert isinstance(invitation, Invitation)
     blas.limit_threads(invitation.cores)
     if dataset is None:
-        dataset = broadcast_dataset(comm, lambda: None, lambda: load_local(invitation.plan.data, invitation.plan.origins))
+        dataset = _receive_dataset(comm, invitation.plan)
     return (
         invitation,
         dataset,

@@ -13,18 +13,20 @@ import sys
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import numpy as np
+
 from hpcai.comm import deadlines, handlers, job, threads
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership, run_and_agree
 from hpcai.comm.watchdog import timeouts
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RanksLost
+from hpcai.nn.losses import beside_weights
 from hpcai.train.elastic import newcomers
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.setup import memory_check
 from hpcai.train.step import train_step
-from hpcai.train.training import batch_of, sample_buffer
 
 
 class Takeover(NamedTuple):
@@ -47,8 +49,10 @@ def warm_up(plan: TrainingPlan, dataset: Dataset) -> None:
         plan = plan.for_ranks(1)._replace(batching=plan.batching._replace(size=1), compute=plan.compute._replace(device="cpu"))
         with contextlib.suppress(Exception):  # the run itself will raise and report the error
             replica = new_replica(plan, dataset, threads.alone())
-            x, target, samples = batch_of(dataset, plan.batching, replica, 0, sample_buffer(dataset, 1, replica))
-            train_step(replica, x, target, samples, 0, 0.0)
+            x, target = dataset.source().gather(np.zeros(1, np.int64), replica.params.dtype)
+            if dataset.sample_weights is not None:
+                target = beside_weights(target, dataset.sample_weights[:1])
+            train_step(replica, x, target, 1, 0, 0.0)
 
 
 def training_ranks(plan: TrainingPlan, dataset: Dataset, membership: Membership, comm: Communicator) -> Communicator | None:

@@ -63,9 +63,6 @@ _NO_RECOVERY = {"elastic": because("never", "a rehearsal starts no run that coul
 _FULL_PRECISION = because(("f32", "f64"), "with 16 bits the master copy of the parameters is sharded too")
 
 _FOR_LOADERS: Requirements = {
-    "strategy": because(strategy_of("sync", "local", "diloco"), "the ranks fetch the samples of each step together"),
-    "elastic": because("never", "a failed rank takes its samples along; start again with --resume auto"),
-    "spare_ranks": 0,
     "private": because(OFF, "loaders learn classes and a digest from the training files; give arrays x, y, x_test and y_test"),
 }
 

@@ -24,7 +24,7 @@ from hpcai.train import guard
 from hpcai.train.builders import class_weights, device, parts
 from hpcai.train.checkpoints import source_model
 from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.options import compatibility, own_name
+from hpcai.train.options import compatibility
 from hpcai.train.options.options import Options
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.planning import checks, fine_tuning, from_options, kept_zeros, small_table
@@ -51,8 +51,6 @@ def draft(options: Options, comm: Communicator, ranks: int) -> tuple[TrainingPla
         model = from_options.model(options)
         comm.on_root(lambda: budget.require(dict(private), dataset, parts.build_model(model, dataset), options.dtype))
     dataset = class_weights.resolve(options.class_weights, dataset, comm)
-    if options.elastic == "grow" and dataset.samples is not None:
-        own_name.require_names({"--data": options.data})
 
     compatibility.check_mesh(options, *mesh.sizes(options.mesh, ranks))  # the data may have changed the batch
     return from_options.plan_of(options, dataset, ranks, origins), dataset

@@ -10,7 +10,7 @@ import numpy as np
 from hpcai.checkpoint import finding, privacy
 from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
-from hpcai.data.dataset import Dataset, take
+from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import per_sample
 from hpcai.nn.models import Model
@@ -37,8 +37,8 @@ def require(settings: Mapping[str, float], dataset: Dataset, model: Model, dtype
             f"--private: expected a delta below 1 / {counted(samples, 'training sample')}, got {delta:g}, with which a run could "
             f"publish whole samples; take delta={10.0 ** -(len(str(samples)) + 1):g}"
         )
-    rows = np.empty((0 if dataset.context else 1, dataset.x_test.shape[-1]), DTYPES[dtype])
-    per_sample.require(model, *take(dataset, np.zeros(1, np.int64), rows, train=False), rows.dtype)
+    x, target = dataset.source(train=False).gather(np.zeros(1, np.int64), DTYPES[dtype])
+    per_sample.require(model, x, target, np.dtype(DTYPES[dtype]))
 
 
 def start(

@@ -15,7 +15,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.levels import has_two_levels
 from hpcai.core.text import counted
 from hpcai.data import sharding
-from hpcai.data.dataset import Dataset, take
+from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.reduce import advice
 from hpcai.reduce.advice import Prediction
@@ -107,8 +107,7 @@ def own_computing_s(replica: Replica, batch: int, dataset: Dataset, comm: Commun
     Changes the replica's parameters and optimizer state. Collective.
     """
     index = sharding.shard(np.arange(min(batch, dataset.train_samples)), comm.rank, comm.size)
-    rows = np.empty((0 if dataset.context else len(index), dataset.x_train.shape[-1]), replica.params.dtype)
-    x, target = take(dataset, index, rows)
+    x, target = dataset.source().gather(index, replica.params.dtype)
     times, base = [], find_state(replica.state, Sharded)
     assert base is not None
     for step in range(steps):
