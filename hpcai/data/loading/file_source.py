@@ -136,6 +136,7 @@ class FileSource(SampleSource):
         self._is_asynchronous = asynchronous
         readers = comm.split_by_node() if asynchronous and len(comm.layout.nodes) > 1 else comm
         if getattr(self.feed.ranks, "comm", None) is not readers:
+            self.feed.release()
             self.feed = Feed(self.feed.index, CommunicatorRanks(readers), self.feed.memory, self._may_cache)
         if not asynchronous:
             return
