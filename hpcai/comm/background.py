@@ -27,6 +27,9 @@ ABANDON_TIMEOUT_S = 3.0
 outstanding: dict[threading.Thread, Background] = {}
 """Threads that have started calls and not waited for them, each with its Background. There are several if ranks are threads."""
 
+deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = weakref.WeakKeyDictionary()
+"""Threads without a Background that call for another thread, each with that thread: the heartbeats of patience.py."""
+
 _workers: weakref.WeakValueDictionary[threading.Thread, Background] = weakref.WeakValueDictionary()
 
 
@@ -292,9 +295,9 @@ def why_abandoned(error: BaseException) -> str:
 
 
 def acting_for(thread: threading.Thread) -> threading.Thread:
-    """Return the thread on whose behalf `thread` calls: the caller if `thread` belongs to a Background, else `thread` itself."""
+    """Return the thread on whose behalf `thread` calls: itself, unless it belongs to a Background or is a deputy."""
     background = _workers.get(thread)
-    return thread if background is None or background._caller is None else background._caller
+    return deputies.get(thread, thread) if background is None or background._caller is None else background._caller
 
 
 def _set_computing(is_computing: bool) -> None:

@@ -847,7 +847,7 @@ class Communicator:
         Raises: the error of `work`, on all ranks; HpcaiError on the others if pickle cannot carry that error.
         """
         if slow:
-            work = patience.run(self, work if self.rank == 0 else None).result
+            work = patience.run(self, work if self.rank == 0 else lambda: cast(T, None)).result
         result: Any = None
         if self.rank == 0:
             try:

@@ -32,6 +32,8 @@ T = TypeVar("T")
 FORKED = "in a forked child, which is no rank: let the child return its results to the rank that started it"
 """The reason for refusing a forked child's calls."""
 
+LOADING = "the loading of data"
+
 POLLS, NAP_S = 500, 0.0005
 """How often, and at which interval, a thread checks whether the owner also makes calls, unless the owner waits for threads."""
 
@@ -63,6 +65,7 @@ class CallGuard:
         self.thread, self._ranks_are_threads = 0, ranks_are_threads
         self.native, self.inside, self.closed = native, "", ""
         self._agreed = 0
+        self._lender: threading.Thread | None = None
         self._open()
         _guards.add(self)
 
@@ -120,6 +123,21 @@ class CallGuard:
             self.leave()
 
     @contextlib.contextmanager
+    def lent(self) -> Iterator[None]:
+        """Refuse this thread's calls within the body, during which its deputy may call (background.deputies)."""
+        self.admit(LOADING)
+        self._lender = threading.current_thread()
+        self.ident = 0
+        self._shut_fast_path()
+        try:
+            yield
+        finally:
+            self._lender = None
+            self.ident = 0 if self.owner in _callers else self.owner.ident
+            if not self.inside:
+                self._open()
+
+    @contextlib.contextmanager
     def nested(self) -> Iterator[None]:
         """Within a call, allow further calls that are part of it."""
         call_name, self.inside = self.inside, ""
@@ -134,6 +152,8 @@ class CallGuard:
         if self.closed:
             raise UsageError(f"{call_name} {self.closed}")
         thread = threading.current_thread()
+        if thread is self._lender:
+            raise nested_error(call_name, LOADING)
         runner = background.outstanding.get(thread)
         if runner is not None and runner.abandoned is not None:
             raise UsageError(f"{call_name} {background.why_abandoned(runner.abandoned)}") from runner.abandoned

@@ -1,20 +1,27 @@
-"""Waits for work that may take longer than the timeout, such as a download or a slow disk.
+"""Waits for work that may take longer than the timeout, such as loading data, a download or a slow disk.
 
-The work runs on a thread, while the ranks tell each other in short calls that they are still there.
+One thread of a rank works, while another meets the other ranks in short calls: the heartbeat. A frozen rank misses a meeting,
+which times out as any call does. At a meeting the ranks add up their progress, and learn of errors and of stalled work.
+
+Work makes progress while its thread uses any CPU time, or any thread reports bytes to core/progress.py.
 """
 
 from __future__ import annotations
 
+import contextlib
+import os
+import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
-from hpcai.comm import votes
-from hpcai.core import log
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future
+from hpcai.comm import background, pickles, votes
+from hpcai.comm.watchdog import stacks, timeouts
+from hpcai.core import log, progress
+from hpcai.core.text import counted, duration, in_bytes
+from hpcai.errors import StallError
 
 T = TypeVar("T")
 
@@ -24,9 +31,271 @@ MAX_PAUSE_S = 0.05
 
 WARN_AFTER_S = 60.0
 
+HEARTBEAT_S = 1.0
+"""The interval of meetings. Work that ends sooner starts no heartbeat, and costs one vote."""
+
+HEARTBEATS_PER_TIMEOUT = 20
+"""A short timeout shortens the interval."""
+
+CANCEL_S = 2.0
+"""How long work may take to end after its heartbeat has failed. Then the heartbeat's error ends the job."""
+
+
+class WorkingRanks(votes.Voters, Protocol):
+    """The part of a communicator that a heartbeat needs."""
+
+    size: int
+
+
+class _WorkStatus(NamedTuple):
+    """The state of the work of some ranks. Each text and error comes with its rank, the lowest that has one."""
+
+    working: int = 0
+    bytes_read: int = 0
+    awaited: tuple[int, str] | None = None
+    stall: tuple[int, str] | None = None
+    failure: tuple[int, Exception] | None = None
+
+
+def _combined(a: _WorkStatus, b: _WorkStatus) -> _WorkStatus:
+    return _WorkStatus(
+        working=a.working + b.working,
+        bytes_read=a.bytes_read + b.bytes_read,
+        awaited=votes.of_lower_rank(a.awaited, b.awaited),
+        stall=votes.of_lower_rank(a.stall, b.stall),
+        failure=votes.of_lower_rank(a.failure, b.failure),
+    )
+
+
+class SlowWork(Generic[T]):
+    """This rank's part of work for which all ranks wait.
+
+    Args:
+        work: calls no collectives.
+        timeout_s: that of the ranks' calls.
+        activity: such as "loading the data". With it rank 0 shows progress, work stalls after `timeout_s` without any, and
+            one rank's error cancels the work of the others.
+    Attributes:
+        failure: the lowest rank whose work has failed, and its error.
+    """
+
+    def __init__(self, ranks: WorkingRanks, work: Callable[[], T], timeout_s: float, activity: str = ""):
+        self.failure: tuple[int, Exception] | None = None
+        self._ranks = ranks
+        self._work = work
+        self._timeout_s = timeout_s
+        self._activity = activity
+        self._interval_s = min(HEARTBEAT_S, timeout_s / HEARTBEATS_PER_TIMEOUT)
+        self._lines = progress.ProgressLines(activity, min(progress.FIRST_LINE_S, timeout_s / 2))
+        self._worker = threading.current_thread()
+        self._heartbeat: threading.Thread | None = None
+        self._heartbeat_error: Exception | None = None
+        self._done = threading.Event()
+        self._value: Any = None
+        self._error: BaseException | None = None
+        self._is_cancelled = False
+        self._bytes_before = progress.bytes_read
+        self._signs = (0, 0)
+        self._checked = time.monotonic()
+        self._idle_s = 0.0
+
+    def run_here(self, guard: contextlib.AbstractContextManager[None]) -> None:
+        """Work on this thread, as a user's function expects, and return when all ranks are done. Collective.
+
+        guard: refuses this thread's collectives during the work. Raises: StallError, RankFailed.
+        """
+        with guard:
+            _scheduler.add(self)
+            self._execute()
+        if self._is_interrupted():
+            if self._heartbeat is not None:
+                self._heartbeat.join(CANCEL_S)
+            self.result()
+        if self._heartbeat is None:
+            self._meet_until_done()
+            return
+        self._heartbeat.join()
+        if self._heartbeat_error is not None:
+            raise self._heartbeat_error
+
+    def run_on_thread(self) -> None:
+        """As `run_here`, but this thread is the heartbeat. That needs no thread support of MPI, and errors come at once."""
+        self._worker = threading.Thread(target=self._execute, daemon=True, name="hpcai slow work")
+        self._worker.start()
+        try:
+            self._done.wait(self._interval_s)
+            self._meet_until_done()
+        finally:
+            self._cancel()
+        if self._is_interrupted():
+            self.result()
+
+    def result(self) -> T:
+        """Return the result of this rank's work, or raise its error, or the error for which it was cancelled."""
+        if self._error is not None:
+            raise self._error
+        if self._is_cancelled and self.failure is not None:
+            raise self.failure[1]
+        return self._value
+
+    def start_heartbeat_if_due(self) -> None:
+        """Start the heartbeat of `run_here`, once the work has taken an interval."""
+        if self._heartbeat is None and time.monotonic() - self._checked >= self._interval_s:
+            heartbeat = threading.Thread(target=self._beat, daemon=True, name="hpcai heartbeat")
+            background.deputies[heartbeat] = background.acting_for(self._worker)
+            heartbeat.start()
+            self._heartbeat = heartbeat
+
+    def _execute(self) -> None:
+        ident = threading.get_ident()
+        try:
+            _workers.add(ident)
+            self._value = self._work()
+        except (Exception, progress.WorkCancelled) as error:
+            if not self._is_cancelled:  # a library may have wrapped WorkCancelled
+                self._error = error
+        except BaseException as error:
+            self._error = error
+        finally:
+            with _scheduler.lock:
+                _scheduler.running.discard(self)
+                _workers.discard(ident)
+                progress.cancelled.discard(ident)
+                self._done.set()
+
+    def _is_interrupted(self) -> bool:
+        """Return whether the work has ended as by Ctrl-C or sys.exit, after which this rank waits for no other."""
+        return self._error is not None and not isinstance(self._error, Exception)
+
+    def _cancel(self) -> None:
+        with _scheduler.lock:
+            if not self._done.is_set():
+                self._is_cancelled = True
+                progress.cancelled.add(self._worker.ident or 0)
+
+    def _beat(self) -> None:
+        try:
+            self._meet_until_done()
+        except Exception as error:
+            self._heartbeat_error = error
+            self._cancel()
+            if not self._done.wait(self._timeout_s if timeouts.policy.is_rank_failure else CANCEL_S):
+                raise  # job.py's excepthook ends the job
+
+    def _meet_until_done(self) -> None:
+        while not self._is_interrupted():
+            own = self._status()
+            if not votes.any_true(self._ranks, own.working or own.failure):
+                return
+            status = self._ranks.allreduce_object(own, _combined)
+            self.failure = status.failure
+            if not status.working:
+                return
+            if status.stall and self._ranks.size > 1:  # a single rank keeps nobody waiting
+                raise StallError(status.stall[1])
+            if status.failure and self._activity:
+                self._cancel()
+            if self._activity and self._ranks.rank == 0:
+                self._lines.update(self._describe(status))
+            self._done.wait(self._interval_s)
+
+    def _status(self) -> _WorkStatus:
+        rank = self._ranks.rank
+        bytes_read = progress.bytes_read - self._bytes_before
+        if self._done.is_set():
+            failure = (rank, pickles.picklable_error(self._error)) if isinstance(self._error, Exception) else None
+            return _WorkStatus(bytes_read=bytes_read, failure=failure)
+        status = _WorkStatus(working=1, bytes_read=bytes_read)
+        if names := progress.awaited[:1]:
+            self._idle_s = 0.0
+            return status._replace(awaited=(rank, names[0]))
+        if self._activity and self._measure_idle_s() > self._timeout_s:
+            return status._replace(stall=(rank, self._describe_stall()))
+        return status
+
+    def _measure_idle_s(self) -> float:
+        """Return the seconds since the last sign of progress, without those in which the job was suspended."""
+        now = time.monotonic()
+        with _scheduler.lock:  # the clock of a thread that has ended must not be asked for
+            cpu_ns = 0 if self._done.is_set() else time.clock_gettime_ns(time.pthread_getcpuclockid(self._worker.ident or 0))
+        signs = (progress.bytes_read, cpu_ns)
+        if signs == self._signs:
+            self._idle_s += min(now - self._checked, self._interval_s + timeouts.SUSPENDED_S)
+        else:
+            self._idle_s = 0.0
+        self._signs = signs
+        self._checked = now
+        return self._idle_s
+
+    def _describe_stall(self) -> str:
+        frames = stacks.lines(sys._current_frames().get(self._worker.ident or 0))
+        return (
+            f"rank {self._ranks.rank} on {socket.gethostname()} made no progress in {self._activity} for {self._timeout_s:g} s; "
+            "check the storage, or if it is only slow, wait longer: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S. "
+            f"The rank is at {' called by '.join(frames)}"
+        )
+
+    def _describe(self, status: _WorkStatus) -> str:
+        parts = [f"{counted(status.working, 'rank')} at work"]
+        if status.bytes_read:
+            parts.append(f"{in_bytes(status.bytes_read)} read")
+        if status.awaited:
+            parts.append(f"rank {status.awaited[0]} waits for {status.awaited[1]}")
+        if status.stall:
+            parts.append(f"no progress for {duration(self._idle_s)}")
+        if status.failure:
+            parts.append(f"rank {status.failure[0]} has failed")
+        return ", ".join(parts)
+
+
+class _HeartbeatScheduler:
+    """Starts the heartbeats of this process, from a thread that lives while there is work. So short work starts no thread."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self.lock = threading.RLock()
+        self.running: set[SlowWork[Any]] = set()
+        self._has_thread = False
+
+    def add(self, work: SlowWork[Any]) -> None:
+        with self.lock:
+            if not self._has_thread:
+                with contextlib.suppress(RuntimeError):  # a limit on threads, or the interpreter's end
+                    threading.Thread(target=self._poll, daemon=True, name="hpcai watch work").start()
+                    self._has_thread = True
+            self.running.add(work)
+
+    def _poll(self) -> None:
+        pause = threading.Event()
+        pause.wait(MAX_PAUSE_S)
+        while self._start_due():
+            pause.wait(MAX_PAUSE_S)
+
+    def _start_due(self) -> bool:
+        """Return whether any work runs."""
+        with self.lock:
+            for work in self.running:
+                work.start_heartbeat_if_due()
+            self._has_thread = bool(self.running)
+            return self._has_thread
+
+
+_scheduler = _HeartbeatScheduler()
+os.register_at_fork(after_in_child=_scheduler.reset)
+
+_workers: set[int] = set()
+"""The threads that are in a SlowWork."""
+
+
+def is_working() -> bool:
+    """Return whether this thread is in a SlowWork."""
+    return threading.get_ident() in _workers
+
 
 def wait(comm: votes.Voters, is_done: Callable[[float], bool], late: str = "") -> None:
-    """Return when all ranks are done. Collective.
+    """Return when all ranks are done with work that already runs on other threads. Collective.
 
     Args:   is_done: waits for this rank's work, at most the given seconds, and returns whether it is done.
             late: a warning for rank 0 to give after WARN_AFTER_S.
@@ -45,23 +314,8 @@ def wait(comm: votes.Voters, is_done: Callable[[float], bool], late: str = "") -
         pause_s = min(2 * pause_s, MAX_PAUSE_S)
 
 
-def run(comm: votes.Voters, work: Callable[[], T] | None) -> Future[T]:
-    """Run this rank's work, if it has any, and return its outcome when all ranks are done. Collective."""
-    from concurrent.futures import Future  # it imports logging, which a rank's start does not need
-
-    outcome = Future[T]()
-    done = threading.Event()
-
-    def run_on_thread(work: Callable[[], T]) -> None:
-        try:
-            outcome.set_result(work())
-        except BaseException as error:
-            outcome.set_exception(error)
-        done.set()
-
-    if work is None:
-        done.set()
-    else:
-        threading.Thread(target=run_on_thread, args=(work,), daemon=True, name="hpcai slow work").start()
-    wait(comm, done.wait)
-    return outcome
+def run(comm: Any, work: Callable[[], T]) -> SlowWork[T]:
+    """Run work that may take any time on a thread, silently, and return it when all ranks are done. Collective."""
+    slow = SlowWork(comm, work, comm.transport.timeout_s)
+    slow.run_on_thread()
+    return slow

@@ -36,7 +36,7 @@ def first(comm: Voters, value: T | None) -> T | None:
     """Return the value of the lowest rank whose value is true, such as the first rank's error; None if there is none."""
     if not any_true(comm, value):  # the usual answer, for one short all-reduce
         return None
-    return comm.allreduce_object((comm.rank, value) if value else None, _of_lower_rank)[1]
+    return comm.allreduce_object((comm.rank, value) if value else None, of_lower_rank)[1]
 
 
 def distinct(comm: Voters, value: Key) -> dict[Key, int]:
@@ -45,7 +45,8 @@ def distinct(comm: Voters, value: Key) -> dict[Key, int]:
     return dict(sorted(lowest_ranks.items(), key=operator.itemgetter(1)))
 
 
-def _of_lower_rank(a: tuple[int, T] | None, b: tuple[int, T] | None) -> tuple[int, T] | None:
+def of_lower_rank(a: tuple[int, T] | None, b: tuple[int, T] | None) -> tuple[int, T] | None:
+    """Return the one of two pairs (rank, value) that has the lower rank. Not collective."""
     if a is None or b is None:
         return a or b
     return a if a[0] < b[0] else b

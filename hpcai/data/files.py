@@ -10,8 +10,9 @@ import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import Any, BinaryIO, cast
 
+from hpcai.core import progress
 from hpcai.core.memory import available
 from hpcai.core.text import printable
 from hpcai.errors import DataError
@@ -56,13 +57,23 @@ def open_regular(path: Path) -> BinaryIO:
         _require_regular(path, os.stat(path).st_mode)
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
-            _require_regular(path, os.fstat(descriptor).st_mode)
+            status = os.fstat(descriptor)
+            _require_regular(path, status.st_mode)
         except DataError:
             os.close(descriptor)
             raise
-        return os.fdopen(descriptor, "rb")
+        return io.BufferedReader(_ReportingFile(descriptor), max(status.st_blksize, io.DEFAULT_BUFFER_SIZE))
     except (OSError, ValueError) as error:  # ValueError: a null character in the name
         raise DataError(f"{str(path)!r} cannot be opened: {getattr(error, 'strerror', None) or error}") from None
+
+
+class _ReportingFile(io.FileIO):
+    """A file whose reads count as progress."""
+
+    def readinto(self, buffer: Any) -> int:
+        count = super().readinto(buffer) or 0
+        progress.advance(count)
+        return count
 
 
 def _require_regular(path: Path, mode: int) -> None:

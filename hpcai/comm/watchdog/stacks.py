@@ -47,7 +47,7 @@ SETTLING_LOOKS = 15
 SETTLING_PAUSE_S = 0.02
 """How often, and at what interval, a rank that is between two waits is looked at again. Its answer is due within a second."""
 
-_CALLERS = {"threads.py", "background.py", "command.py", "on_all"}
+_CALLERS = {"threads.py", "background.py", "command.py", "patience.py", "on_all"}
 """Files and methods of this package that run the program's own code. Their frames do not count as a call of a communicator."""
 
 _BLOCKING = {"threading", "queue", "concurrent", "selectors", "asyncio"}

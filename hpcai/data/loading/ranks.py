@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import mmap
 import operator
@@ -15,12 +16,12 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from hpcai.comm import votes
+from hpcai.comm import patience, votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.message import MESSAGE_BYTES
-from hpcai.comm.pickles import picklable_error
 from hpcai.comm.transport.shared_memory import mapping
+from hpcai.comm.watchdog import timeouts
 from hpcai.core import log, memory
 from hpcai.core.text import counted, in_bytes
 from hpcai.core.xp import Array
@@ -35,6 +36,8 @@ SHARED_BYTES = 1 << 20
 """The least size of a value of which the ranks of a node hold one copy."""
 
 ALIGNMENT = 64
+
+LOADING = "loading the data"
 
 _has_warned = threading.Event()
 """Set once this process has warned of ranks that cannot share memory."""
@@ -75,33 +78,40 @@ class LoaderRanks:
         """Send each part to its rank, which is not this one, and return the buffers that were sent here by rank."""
         return {}
 
-    def on_all(self, work: Callable[[], T]) -> T:
-        """Return this rank's result of `work`. If it fails on any rank, all raise the error of the lowest such rank."""
-        if self.size == 1:
+    def on_all(self, work: Callable[[], T], activity: str = LOADING) -> T:
+        """Return this rank's result of `work`. If it fails on any rank, all raise the error of the lowest such rank.
+
+        The work calls no collectives. It is waited for while it makes progress, which rank 0 shows under the name `activity`.
+        """
+        if self.size == 1 and patience.is_working():
             return work()
-        try:
-            result = work()
-        except Exception as error:
-            rank, first_error = votes.first(self, (self.rank, picklable_error(error)))  # type: ignore[misc]
-            if rank == self.rank:
-                raise
-            raise first_error from None
-        if failure := votes.first(self, None):
-            raise failure[1]
-        return result
+        slow = patience.SlowWork(self, work, self._timeout_s(), activity)
+        self._run(slow)
+        if slow.failure and slow.failure[0] != self.rank:
+            raise slow.failure[1]
+        return slow.result()
 
-    def on_root(self, work: Callable[[], T]) -> T:
-        """Return rank 0's result of `work`, or raise its error."""
-        return self.broadcast_object(self._on_root_alone(work))
+    def _timeout_s(self) -> float:
+        return timeouts.timeout_s()
 
-    def _on_root_alone(self, work: Callable[[], T]) -> Any:
-        return self.on_all(work if self.rank == 0 else lambda: None)
+    def _run(self, slow: patience.SlowWork[T]) -> None:
+        if self.size == 1:
+            slow.run_here(contextlib.nullcontext())
+        else:
+            slow.run_on_thread()
 
-    def share(self, work: Callable[[], T]) -> T:
+    def on_root(self, work: Callable[[], T], activity: str = LOADING) -> T:
+        """Return rank 0's result of `work`, or raise its error. See `on_all`."""
+        return self.broadcast_object(self._on_root_alone(work, activity))
+
+    def _on_root_alone(self, work: Callable[[], T], activity: str) -> Any:
+        return self.on_all(work if self.rank == 0 else lambda: None, activity)
+
+    def share(self, work: Callable[[], T], activity: str = LOADING) -> T:
         """As `on_root`, but each node holds one copy of the result's contiguous arrays, so nobody may write to them."""
         if self.size == 1:
-            return work()
-        packed = self._on_root_alone(lambda: _pack(work()))
+            return self.on_all(work, activity)
+        packed = self._on_root_alone(lambda: _pack(work()), activity)
         if packed is not None and packed.nbytes >= SHARED_BYTES:
             described = self.broadcast_object(packed._replace(content=None))
         else:
@@ -126,6 +136,15 @@ class CommunicatorRanks(LoaderRanks):
         self.size = comm.size
         self.layout = comm.layout
         self._messages: Communicator | None = None
+
+    def _timeout_s(self) -> float:
+        return min(self.comm.transport.timeout_s, timeouts.timeout_s())
+
+    def _run(self, slow: patience.SlowWork[T]) -> None:
+        if self.size > 1 and self.comm.transport.serves_threads():
+            slow.run_here(self.comm.guard.lent())
+        else:
+            super()._run(slow)
 
     def broadcast_object(self, value: T) -> T:
         """See LoaderRanks."""

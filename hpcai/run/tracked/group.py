@@ -2,18 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
 
 import numpy as np
 
 from hpcai.comm import votes
+from hpcai.comm.pickles import picklable_error
 from hpcai.core.text import counted
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.run.tracked.tree import digest_of_all
 
+T = TypeVar("T")
+
 
 class StateRanks(CommunicatorRanks):
     """All methods are collective. `on_all` raises the same error on all ranks."""
+
+    def on_all(self, work: Callable[[], T], activity: str = "") -> T:
+        """As for a loader, but without a heartbeat, since a user's `state_dict` may call collectives."""
+        if self.size == 1:
+            return work()
+        try:
+            result = work()
+        except Exception as error:
+            rank, first_error = votes.first(self, (self.rank, picklable_error(error)))  # type: ignore[misc]
+            if rank == self.rank:
+                raise
+            raise first_error from None
+        if failure := votes.first(self, None):
+            raise failure[1]
+        return result
 
     def offsets(self, lengths: Sequence[int]) -> tuple[list[int], list[int]]:
         """Return for each of these lengths its sum over the lower ranks, and over all ranks. Costs log P messages."""

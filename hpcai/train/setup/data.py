@@ -15,6 +15,8 @@ from hpcai.checkpoint import finding, naming
 from hpcai.checkpoint.pretrained import hub
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.watchdog import liveness
+from hpcai.core import progress
 from hpcai.data import arrays, chat, conversations, older, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents, as_checkpoint_read, changed, contents, with_checkpoint_scale
@@ -54,7 +56,12 @@ def load(settings: DataSettings, origins: Origins, comm: Communicator) -> Datase
     """Return the data set on all ranks. Collective."""
     if data_files.is_read_together(settings):
         return data_files.dataset(settings, origins, comm, lambda: tokens_of(settings, origins))
-    return broadcast_dataset(comm, lambda: load_local(settings, origins))
+    return broadcast_dataset(comm, lambda: load_local(settings, origins), function=function_of(settings))
+
+
+def function_of(settings: DataSettings) -> str:
+    """Return how messages name the user's function or objects that make the data; empty if hpcai reads them."""
+    return "" if settings.own is None else f"--data {settings.own.name}"
 
 
 def load_local(settings: DataSettings, origins: Origins) -> Dataset:
@@ -74,7 +81,8 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
             template=template and template._replace(now=reading.time),
             as_released=reading.as_released,
         )
-        return _load(settings, data_options)
+        with progress.waiting_for(function_of(settings)) if settings.own else contextlib.nullcontext():
+            return _load(settings, data_options)
 
     reading = _Reading(time)
     if resumed.get("data") and (template or tokenizer(settings, origins)):
@@ -219,12 +227,15 @@ def chat_template(settings: DataSettings, origins: Origins) -> chat.ChatTemplate
     return conversations.plain_template(tokens.decode(tokens.begin), tokens.decode(ends[:1]))
 
 
-def broadcast_dataset(comm: Communicator, load: Callable[[], Dataset], elsewhere: Callable[[], Dataset] | None = None) -> Dataset:
+def broadcast_dataset(
+    comm: Communicator, load: Callable[[], Dataset], elsewhere: Callable[[], Dataset] | None = None, function: str = ""
+) -> Dataset:
     """Load the data set on rank 0 and broadcast it, so that one process reads the files and all ranks raise the same error.
 
     Collective. The ranks of a node hold one copy of large arrays and of sparse rows. Other objects that produce samples are not
-    sent: every other rank makes its own by calling `elsewhere`, by default `load`.
+    sent: every other rank makes its own by calling `elsewhere`, by default `load`. function: see `function_of`.
     """
+    ranks = CommunicatorRanks(comm)
     loaded: list[Dataset] = []
 
     def describe() -> tuple[Dataset, bool, bool]:
@@ -234,7 +245,8 @@ def broadcast_dataset(comm: Communicator, load: Callable[[], Dataset], elsewhere
         is_sparse = dataset.samples is not None and all(isinstance(part, SparseRows) for part in dataset.samples)
         return loaded[0]._replace(samples=None, **empty), dataset.samples is not None, is_sparse
 
-    described, has_samples, is_sparse = comm.on_root(describe)
+    with liveness.waiting_for(function, comm):
+        described, has_samples, is_sparse = ranks.on_root(describe)
     received: dict[str, Any] = {}
     for name, (shape, dtype) in _arrays(described).items():
         array = np.require(_arrays(loaded[0])[name], requirements=["C", "W"]) if loaded else None
@@ -244,11 +256,12 @@ def broadcast_dataset(comm: Communicator, load: Callable[[], Dataset], elsewhere
             received[name] = comm.broadcast(np.empty(shape, dtype) if array is None else array)
     samples = None
     if is_sparse:
-        samples = CommunicatorRanks(comm).share(lambda: loaded[0].samples)
+        samples = ranks.share(lambda: loaded[0].samples)
         for part in samples or ():
             part.is_shared = comm.size > 1
     elif has_samples:
-        samples = _samples(comm, lambda: loaded[0] if loaded else (elsewhere or load)())
+        with liveness.waiting_for(function, comm):
+            samples = _samples(comm, lambda: loaded[0] if loaded else (elsewhere or load)())
     return described._replace(samples=samples, **received)
 
 
@@ -257,17 +270,24 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
 
     Raises: if one rank fails, its own error on that rank, and DataError with the first error on the other ranks.
     """
-    samples, failure = None, None
+    own_error: Exception | None = None
+
+    def make() -> tuple[tuple[Any, ...] | None, list[int]]:
+        nonlocal own_error
+        try:
+            samples = load().samples
+            return samples, [len(part) for part in samples or ()]
+        except Exception as error:
+            own_error = error
+            raise DataError(f"another rank could not make the data: {type(error).__name__}: {error}") from None
+
     try:
-        samples = load().samples
-    except Exception as error:
-        failure = error
-    first_failure = votes.first(comm, None if failure is None else f"{type(failure).__name__}: {failure}")
-    if failure is not None:
-        raise failure
-    if first_failure:
-        raise DataError(f"another rank could not make the data: {first_failure}")
-    lengths = [len(part) for part in samples or ()]
+        samples, lengths = CommunicatorRanks(comm).on_all(make)
+    except DataError:
+        if own_error is None:
+            raise
+    if own_error is not None:
+        raise own_error
     of_root = comm.broadcast_object(lengths)
     if other := votes.first(comm, lengths != of_root and f"rank {comm.rank} {lengths}"):
         raise DataError(f"the data objects of rank 0 have lengths {of_root}, but on {other}; lengths must be equal")

@@ -1,0 +1,63 @@
+"""Signs that loading advances, and the lines that show it. comm/patience.py waits for a rank while it gives such signs."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Iterator
+
+from hpcai.core import log
+from hpcai.core.text import duration
+
+FIRST_LINE_S = 10.0
+"""Shorter work prints nothing."""
+
+MAX_LINE_INTERVAL_S = 60.0
+
+bytes_read = 0
+"""The bytes that all threads of this process have reported."""
+
+awaited: list[str] = []
+"""What the threads of this process are `waiting_for`."""
+
+cancelled: set[int] = set()
+"""The threads whose work is of no use any more, since another rank has failed."""
+
+
+class WorkCancelled(BaseException):
+    """Ends such work. It is not an Exception, which a reader would take for a broken file."""
+
+
+def advance(nbytes: int = 0) -> None:
+    """Report bytes that were read, from any thread. Cancelled work ends here, so long loops call it even without bytes."""
+    global bytes_read
+    bytes_read += nbytes
+    if cancelled and threading.get_ident() in cancelled:
+        raise WorkCancelled
+
+
+@contextlib.contextmanager
+def waiting_for(name: str) -> Iterator[None]:
+    """Let the body take any time without progress: a user's function, or a request that has its own timeout."""
+    awaited.append(name)
+    try:
+        yield
+    finally:
+        awaited.remove(name)
+
+
+class ProgressLines:
+    """Prints the state of an activity, such as "loading the data", on stderr at growing intervals."""
+
+    def __init__(self, activity: str, first_s: float = FIRST_LINE_S):
+        self._activity = activity
+        self._began = time.monotonic()
+        self._due_s = first_s
+
+    def update(self, state: str) -> None:
+        """Print a line if one is due."""
+        elapsed_s = time.monotonic() - self._began
+        if elapsed_s >= self._due_s:
+            self._due_s = elapsed_s + min(elapsed_s, MAX_LINE_INTERVAL_S)
+            log.notice(f"{self._activity} for {duration(elapsed_s)}: {state}")
