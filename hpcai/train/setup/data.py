@@ -19,7 +19,8 @@ from hpcai.comm.watchdog import liveness
 from hpcai.core import progress
 from hpcai.data import arrays, chat, conversations, older, sources
 from hpcai.data.dataset import Dataset
-from hpcai.data.fingerprint import Contents, as_checkpoint_read, changed, contents, with_checkpoint_scale
+from hpcai.data.fingerprint import Contents, as_checkpoint_read, changed, contents
+from hpcai.data.like import load_like
 from hpcai.data.loading.ranks import SHARED_BYTES, CommunicatorRanks, broadcast_to_nodes
 from hpcai.data.options import DataOptions
 from hpcai.data.sparse import SparseRows
@@ -82,7 +83,7 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
             as_released=reading.as_released,
         )
         with progress.waiting_for(function_of(settings)) if settings.own else contextlib.nullcontext():
-            return _load(settings, data_options)
+            return load_like(lambda options: _load(settings, options), data_options)
 
     reading = _Reading(time)
     if resumed.get("data") and (template or tokenizer(settings, origins)):
@@ -93,7 +94,6 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
         dataset = read(reading)
     if reading.time:
         dataset = dataset._replace(contents=contents(dataset) | {TEMPLATE_TIME: reading.time})
-    dataset = with_checkpoint_scale(dataset, parent, f"{origins.parent} learnt them")
     return as_checkpoint_read(dataset, resumed) if resumed and dataset.samples is None else dataset
 
 
@@ -134,9 +134,7 @@ def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
             )
     else:
         dataset = sources.load_dataset(settings.source, Path(settings.folder) if settings.folder else None, reading)
-    if reading.like is not None:
-        return arrays.standardized(dataset, reading.like["scales"]) if "scales" in reading.like else dataset
-    return dataset if settings.for_own_model else arrays.standardized(dataset)
+    return dataset if settings.for_own_model or reading.like is not None else arrays.standardized(dataset)
 
 
 def tokens_of(settings: DataSettings, origins: Origins, with_settings: bool = False, as_released: bool = False) -> Tokens:
