@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm import votes
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset, Samples, hold_out, take_samples
@@ -53,9 +52,6 @@ MIN_NEGATIVE_FRACTION = 0.2
 
 INSPECTED_ROWS = 1024
 """The number of rows on which the warning about unscaled features is based."""
-
-_PROBED = 64
-"""Ranks compare about this many rows of their arrays, and this many values of each row."""
 
 
 def array_dataset(name: str, parts: NamedArrays, task: Task | None = None, validation: Validation | None = None) -> Dataset:
@@ -559,70 +555,6 @@ def from_samples(
     x, _ = take_samples((train, test), np.zeros(1, np.int64), np.float64)
     rows, labels = np.zeros((0, int(np.prod(x.shape[1:])))), np.zeros(0, np.int64)
     return Dataset(name, rows, labels, rows, labels, x.shape[1:], classes, samples=tuple(named.values()))
-
-
-def require_same(comm: Any, data: Any, advice: str) -> None:
-    """Raise DataError on all ranks if a rank's arrays differ from rank 0's, judged by some of their rows. Collective.
-
-    comm: a Communicator; data: arrays in a tuple, list, dict or Dataset; ranks other than 0 may have None in their place.
-    Functions and objects that produce samples are not compared.
-    """
-    if differing := votes.first(comm, differs_from_root(comm, data) and f"rank {comm.rank}"):
-        raise DataError(f"{differing} has other arrays than rank 0; {advice}")
-
-
-def differs_from_root(comm: Any, data: Any) -> bool:
-    """Return whether `require_same` would refuse this rank. Collective."""
-    if comm.size == 1:
-        return False
-    first, own = comm.on_root(lambda: _probes(data)), _probes(data)
-    return bool(first) and any(rows for rows, _ in own) and not _probes_match(first, own)
-
-
-def _probes(data: Any) -> list[tuple[int, Array]]:
-    """Return the length and some values of each array; an empty list if there are none that can be compared."""
-    if isinstance(data, Dataset):
-        data = () if data.samples else (data.x_train, data.y_train, data.x_test, data.y_test)
-    if isinstance(data, dict):
-        data = [value for _, value in sorted(data.items())]
-    if is_frame(data) or (
-        isinstance(data, (tuple, list)) and len(data) == 2 and is_frame(data[0]) and is_label_name(data[1], data[0])
-    ):
-        data = [data if is_frame(data) else data[0]]
-    if not isinstance(data, (tuple, list)):
-        return []
-    try:
-        return [_probe(array) for array in data]
-    except (TypeError, ValueError, RuntimeError):  # not arrays, or arrays that from_arrays rejects
-        return []
-
-
-def _probe(value: Any) -> tuple[int, Array]:
-    """Return the length of an array, and some values of some rows. Raises: TypeError if the value is not an array."""
-    rows = 0 if value is None else len(value)
-    if not rows:
-        return 0, np.zeros(0)
-    if not isinstance(value, (tuple, list)) and not hasattr(value, "__array__") and not foreign.is_on_gpu(value):
-        raise TypeError(type(value).__name__)
-    value = getattr(value, "iloc", value)  # pandas selects by position only with iloc
-    picked = [
-        foreign.as_numpy(value[row_number : row_number + 1]).reshape(-1) for row_number in range(0, rows, max(1, rows // _PROBED))
-    ]
-    values = np.concatenate([row[:: max(1, len(row) // _PROBED)] for row in picked])
-    return rows, values.astype(str) if values.dtype.kind in "OS" else values
-
-
-def _probes_match(first: list[tuple[int, Array]], second: list[tuple[int, Array]]) -> bool:
-    """Return whether two ranks' probes are equal except for rounding, which differs between processors."""
-    if [rows for rows, _ in first] != [rows for rows, _ in second]:
-        return False
-    for (_, left), (_, right) in zip(first, second, strict=True):
-        if left.shape != right.shape or left.dtype.kind != right.dtype.kind:
-            return False
-        tolerance = np.sqrt(np.finfo(left.dtype).eps) if left.dtype.kind == "f" else 0
-        if not (np.allclose(left, right, tolerance, tolerance, equal_nan=True) if tolerance else (left == right).all()):
-            return False
-    return True
 
 
 def _from_objects(objects: Array) -> Array:

@@ -23,6 +23,9 @@ from hpcai.errors import DataError, UsageError
 LABELS = ("label", "y", "target", "cls", "labels")
 """The names of a column that is the label unless the user names another."""
 
+FORM_KEYS = ("shape", "classes", "context", "features")
+"""The fields of Dataset.inputs that decide a model's sizes."""
+
 UNSCALED = {"mean": 0.0, "deviation": 1.0}
 
 
@@ -297,7 +300,7 @@ class _Mismatch(NamedTuple):
 
 
 def _compare_forms(model: DataSpec, data: DataSpec) -> _Mismatch | None:
-    for key in ("shape", "classes", "context", "features"):
+    for key in FORM_KEYS:
         expected = model.encoding.get(key)
         actual = data.encoding.get(key)
         if expected is not None and expected != actual:

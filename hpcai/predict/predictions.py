@@ -14,8 +14,8 @@ from hpcai.checkpoint.described import ModelInputs
 from hpcai.comm import job
 from hpcai.core import log
 from hpcai.core.xp import Array
-from hpcai.data.arrays import require_same
 from hpcai.data.dataset import Dataset, merged_unseen
+from hpcai.data.rank_rows import require_same
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference.model import restore, with_sparse_kernels
 from hpcai.inference.rows import RowSelection, Subset, data_files, open_data

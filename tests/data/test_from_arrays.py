@@ -7,8 +7,9 @@ import pytest
 
 import hpcai
 from hpcai import data
-from hpcai.data.arrays import as_samples, require_same
+from hpcai.data.arrays import as_samples
 from hpcai.data.dataset import constant_score, take
+from hpcai.data.rank_rows import require_same
 from hpcai.errors import DataError
 from tests.data.frame import Frame
 
@@ -115,7 +116,7 @@ def test_columns_of_frames_are_found_by_their_names():
     np.testing.assert_array_equal(dataset.x_test, dataset.x_train)
     np.testing.assert_array_equal(dataset.x_validation, dataset.x_train)
     for names in {"x_test": Frame(a=X[:, 0], c=X[:, 1]), "y_test": Y}, {"validation": (Frame(a=X[:, 0], c=X[:, 1]), Y)}:
-        with pytest.raises(DataError, match="has no column 'b', which the rows for training have; its columns are a, c"):
+        with pytest.raises(DataError, match="has no column 'b', which the model was trained on; its columns are a, c"):
             data.from_arrays(frame, Y, **names)
     numbered = data.from_arrays(Frame(**{"0": X[:, 0], "1": X[:, 1]}), Y, frame, Y)
     assert "names" not in numbered.encoding

@@ -23,9 +23,6 @@ from hpcai.train.groups import TeacherSettings
 LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
 """The losses of models that give a score for each class."""
 
-INPUT_KEYS = ("shape", "classes", "context", "scale", "shift")
-"""The properties of the inputs that must be equal for teacher and student (see Dataset.inputs)."""
-
 
 def require(place: str, dataset: Dataset, student: Model, has_class_weights: bool) -> None:
     """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data. Reads no parameters."""
