@@ -5,6 +5,7 @@ A table is read in blocks of some thousand rows, so that any number of rows take
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cache, partial
@@ -17,12 +18,21 @@ from hpcai.core.text import printable
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
 from hpcai.data.preprocessing import MAX_DEVIATIONS, MAX_EXACT, encoded, label_columns, parse_integer, scale_of
-from hpcai.data.table import cells, columns, featurize, formats, guess, splits
+from hpcai.data.spec import class_positions
+from hpcai.data.table import cells, columns, featurize, formats, guess, parts, splits
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import DecimalMark, Guess
 from hpcai.data.table.layout import CHECKED_TOTAL, RowBlock
-from hpcai.data.table.names import find_columns, list_columns, match_names, normalize_name, source_name
+from hpcai.data.table.names import (
+    find_columns,
+    header_scorer,
+    list_columns,
+    match_names,
+    normalize_name,
+    source_name,
+)
+from hpcai.data.table.split_record import ROWS, SplitRecord, are_same_rows, checksum, signatures
 from hpcai.errors import DataError
 
 Encoding = Mapping[str, Any]
@@ -31,6 +41,9 @@ Encoding = Mapping[str, Any]
 SKIP_LABELS = "leave labels unread (--no-labels, in Python labels=False)"
 """Advice for rows to be predicted whose labels are missing or unknown to the model."""
 
+
+_SIGNED_ROWS = 2048
+"""Signatures are computed for this many rows at a time, since one-hot features take much memory."""
 
 Where = Callable[[int, str], str]
 """where(row, column) names a cell in a message."""
@@ -138,8 +151,9 @@ class RowEncoder:
             index = cells.match(values, column["values"], self.missing)
             features.append(np.where(index < 0, -1, width + index)[codes])
             width += len(column["values"])
-            if (index < 0).any() and "rare" not in column:
-                unseen[column["name"]] = sorted(values[code] for code in np.flatnonzero(index < 0))
+            unknown = [values[code] for code in np.flatnonzero(index < 0)]
+            if unknown and (named := cells.unseen_values(unknown, column)):
+                unseen[column["name"]] = named
         return features, width, unseen
 
     def hashed(self, by_name: Mapping[str, Cells], z: Array) -> Array:
@@ -178,7 +192,10 @@ class RowEncoder:
         known = label["values"]
         if any(isinstance(value, str) for value in known):
             is_absent = np.array([value not in known and not cells.meaning(value) for value in coded.values], bool)
-            return np.where(is_absent, -1, cells.match(coded.values, [*map(str, known)]))
+            index = cells.match(coded.values, [*map(str, known)])
+            unknown = np.flatnonzero(index < 0)
+            index[unknown] = class_positions([coded.values[code] for code in unknown], known)
+            return np.where(is_absent, -1, index)
         notation = self.notations.get(label["name"]) or Notation.of(label, self.missing)
         numbers = cells.numbers(cells.from_objects(coded.values), notation).values.tolist()
         exact = [
@@ -259,38 +276,58 @@ class Table:
         keep: Sequence[str] = (),
         decimal: str = "",
         text_encoding: str = "",
+        validated: bool = False,
     ):
-        """Open a file or a DataFrame.
+        """Open a file, a DataFrame, or the files of each split (parts.SplitFiles).
 
         Args:
             labelled: whether to read the label, if the table has that column.
-            name: of a DataFrame, in messages.
+            name: of a DataFrame or of several files, in messages.
             subset: "all" rows, or those that training took for "test" or "train".
             keep: columns, or patterns of their names, whose cells the chunks carry.
             decimal, text_encoding: as the options of training, if the file needs them.
+            validated: whether training held out rows for validation; needed if the encoding does not record its split.
         Raises: DataError that names a missing column.
         """
         self.encoding, self.subset = encoding, subset
         self.features = [*dict.fromkeys(map(source_name, encoding["columns"]))]
         labels = [column["name"] for column in label_columns(encoding["label"])]
         split = [encoding["split"]["name"]] if "split" in encoding and subset != "all" else []
-        self.table = _open(source, name, encoding, {*self.features, *labels, *split}, subset, bool(keep), text_encoding)
+        expected = {*self.features, *labels, *split}
+
+        def open_one(one: Any) -> OpenTable:
+            return _open(one, name, encoding, expected, subset, bool(keep), text_encoding).named_like(expected)
+
+        if isinstance(source, Mapping):
+            opened = parts.open_parts(source, open_one)
+            usable = [part for part in opened if subset == "all" or parts.is_usable(part, labels)]
+            self.table = parts.join(name, usable or opened, {*self.features, *split})
+        else:
+            self.table = open_one(source)
         names = self.table.names
         self.position = {column: i for i, column in enumerate(names)}
-        self.labels = labels if labelled and all(label in self.position for label in labels) else []
+        has_labels = all(label in self.position for label in labels)
+        self.labels = labels if labelled and has_labels else []
+        self.record = SplitRecord(**encoding.get(ROWS, {}))
+        self.splits_by_labels = subset != "all" and "impute" in encoding
+        self.splits_by_labels |= subset == "train" and self.record.strata is not None
+        self.split_labels = labels if self.splits_by_labels and has_labels else []
+        self.validated = validated
+        written = Counter(self.table.aliases.get(column, column) for column in self.table.header.names)
         for column in (*self.features, *self.labels, *split):
             if column not in self.position:
                 raise _no_column(self.table.name, column, names)
-            if self.table.header.names.count(column) > 1 and column not in encoding.get("repeated", ()):
+            if written[column] > 1 and column not in encoding.get("repeated", ()):
                 raise DataError(
                     f"{self.table.name} has two columns {printable(column)!r}; rename the one that training did not have"
                 )
         has_numbers = any(column["kind"] == "number" for column in encoding["columns"])
         if self.table.rows == "data" and subset == "all" and not has_numbers and not self.labels:
             self.table = self.table._replace(rows="empty")  # a missing category is a category, so any row can be predicted
-        self.kept = _kept_columns(self.table, keep)
-        head, _ = columns.read_head(self.table, {*self.features, *self.labels, *split, *self.kept}, 1)
-        self.no_rows = {column: cells.kept(head[column][:0]) for column in self.kept}
+        self.kept = _kept_columns(self.table._replace(aliases={}), keep)
+        kept = {column: self.table.aliases.get(column, column) for column in self.kept}
+        head, _ = columns.read_head(self.table, {*self.features, *self.labels, *self.split_labels, *split, *kept.values()}, 1)
+        self.no_rows = {column: cells.kept(head[alias][:0]) for column, alias in kept.items()}
         self.notations = self._notations(head, decimal)
         self.encoder = RowEncoder(encoding, self.notations)
 
@@ -333,21 +370,47 @@ class Table:
 
     def _selected_rows(self) -> tuple[list[int], Array]:
         """Return the length of each block, and the sorted numbers of the labelled rows that training took for the subset."""
-        split, lengths, present, keys = self.encoding.get("split"), list[int](), list[Array](), list[Any]()
-        for read in self.table.blocks():
-            where, by_name = self._cells(block := read())
-            lengths.append(block.rows)
-            present.append(self.encoder.targets(by_name, where)[1] if self.labels else np.ones(block.rows, bool))
-            if split:
-                column = by_name[split["name"]]
-                keys.append(cells.compacted(column) if split["by"] == "group" else self.encoder.values(split, column, where))
+        lengths, present, targets, keys, row_signatures = zip(
+            *(self._survey(read()) for read in self.table.blocks()), strict=True
+        )
+        split = self.encoding.get("split")
         by = None
         if split and split["by"] == "group":
             by = splits.group_keys(split["name"], cells.texts(cells.joined(keys)))
         elif split:
             by = splits.SplitKeys("time", split["name"], np.concatenate(keys))
-        selected = np.sort(splits.split_for_testing(sum(lengths), by)[self.subset == "test"])
-        return lengths, selected[np.concatenate(present)[selected]]
+        all_targets = np.concatenate(targets) if self.split_labels else None
+        selected = self.record.select(self.subset, np.concatenate(present), by, all_targets)
+        self._require_same_rows(checksum(np.concatenate(row_signatures)[selected]))
+        return [*lengths], selected
+
+    def _survey(self, block: RowBlock) -> tuple[int, Array, Array | None, Any, Array]:
+        """Return a block's length, and of each row: whether it has a label, its target, its group or time, and its signature."""
+        where, by_name = self._cells(block)
+        targets, present = self.encoder.targets(by_name, where) if self.split_labels else (None, np.ones(block.rows, bool))
+        keys = None
+        if split := self.encoding.get("split"):
+            column = by_name[split["name"]]
+            keys = cells.compacted(column) if split["by"] == "group" else self.encoder.values(split, column, where)
+        inputs, _ = self.encoder.features(by_name, block.rows, where)
+        pieces = [signatures(inputs(slice(begin, begin + _SIGNED_ROWS))) for begin in range(0, block.rows or 1, _SIGNED_ROWS)]
+        return block.rows, present, targets, keys, np.concatenate(pieces)
+
+    def _require_same_rows(self, actual: Sequence[float]) -> None:
+        """Raise DataError if the rows with this checksum are not those of training, or if that cannot be known."""
+        expected = self.record.test if self.subset == "test" else self.record.train
+        if expected and are_same_rows(expected, actual):
+            return
+        if self.splits_by_labels and not self.split_labels:
+            problem = f"they depend on the column {printable(self.encoding['label']['name'])!r}, which it lacks; add it"
+        elif expected:
+            got = "as many with other cells" if expected[0] == actual[0] else f"{actual[0]:,}"
+            problem = f"expected the {expected[0]:,} rows of training, got {got}; give the table as training read it"
+        elif self.validated and self.subset == "train":
+            problem = "the checkpoint does not record which rows were for validation; resume the run for a step"
+        else:
+            return
+        raise DataError(f"{self.table.name}: cannot find the rows for --rows {self.subset}: {problem}, or take --rows all")
 
     def _read(self, read: Callable[[], RowBlock], numbers: Array | None = None, begin: int = 0) -> Chunk:
         """Read a block, or its rows with these numbers. begin: the number of the block's first row."""
@@ -362,7 +425,7 @@ class Table:
         def take(index: Array) -> tuple[Array, Array | None]:
             return inputs(index), None if target is None else target[index]
 
-        kept = {name: cells.kept(by_name[name]) for name in self.kept}
+        kept = {name: cells.kept(by_name[self.table.aliases.get(name, name)]) for name in self.kept}
         return Chunk(block.rows, take, unseen, numbers, kept, block.notes)
 
 
@@ -393,7 +456,7 @@ def _open(
         return formats.open_frame(name, source, reading, None if keeps or subset != "all" else expected)
     if not reading.has_header:  # a program that saves the table again may add the names
         named = formats.open_file(source, reading._replace(has_header=True), encoding.get("text_encoding", ""))
-        reading = reading._replace(has_header=any(column in expected for column in named.header.names))
+        reading = reading._replace(has_header=header_scorer(expected)(named.header.names) > 0)
     return formats.open_file(source, reading, encoding.get("text_encoding", ""))
 
 
@@ -402,6 +465,7 @@ def _kept_columns(table: OpenTable, keep: Sequence[str]) -> list[str]:
     kept, patterns = find_columns(keep, table.names)
     for pattern in patterns:
         matching = [name for name in table.names if fnmatchcase(name, pattern)]
+        matching = matching or [name for name in table.names if fnmatchcase(name.casefold(), pattern.casefold())]
         if not matching:
             raise DataError(
                 f"{table.name} has no column {printable(pattern)!r} to keep; its columns are {list_columns(table.names)}"

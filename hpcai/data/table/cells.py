@@ -396,6 +396,22 @@ def meaning(text: str, missing: Collection[str] = ()) -> str:
     return "" if text in missing else text
 
 
+def spelling_key(text: str) -> str:
+    """Return what is equal for names that differ only in case, or as 1 and 1.0."""
+    return (meaning(text) if "." in text or "," in text else text).casefold()
+
+
+def unseen_values(values: Sequence[str], column: Mapping[str, Any]) -> list[str]:
+    """Return which values without a feature the user is to hear of. column: its encoding.
+
+    Where rare values have no feature, these are only other spellings of the frequent ones.
+    """
+    if "rare" not in column:
+        return sorted(values)
+    known = {*map(spelling_key, column["values"])}
+    return sorted(value for value in values if spelling_key(value) in known)
+
+
 def match(values: Sequence[str], known: Sequence[str], missing: Collection[str] = ()) -> Array:
     """Return the index of each value among the known names, or -1. A value that is not spelled like a known name matches the
     only name with the same meaning.
@@ -429,7 +445,9 @@ def from_array(array: Array) -> Cells:
 
 
 def joined(parts: Sequence[Cells]) -> Cells:
-    """Return the parts of a column as one array."""
+    """Return the parts of a column as one array; as texts if their types differ."""
+    if any(part.type != parts[0].type for part in parts):
+        parts = [spelled(part) for part in parts]
     return parts[0] if len(parts) == 1 else pa.chunked_array(parts, None if parts else pa.string()).combine_chunks()
 
 

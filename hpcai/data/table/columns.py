@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple, TypeVar
@@ -38,13 +38,20 @@ Judge = Callable[[Mapping[str, Cells]], dict[str, Guess]]
 
 
 class WholeColumns(NamedTuple):
-    """values: numbers, or the seconds of dates, of the columns whose guess was settled; cells: all other columns."""
+    """values: numbers, or the seconds of dates, of the columns whose guess was settled; cells: all other columns;
+    sizes: the number of rows by RowBlock.split.
+    """
 
-    rows: int
+    sizes: Counter[str]
     guesses: dict[str, Guess]
     values: dict[str, Array]
     cells: dict[str, Cells]
     notes: tuple[str, ...]
+
+    @property
+    def rows(self) -> int:
+        """The number of all rows."""
+        return self.sizes.total()
 
 
 def parse(column: Cells, guess: Guess) -> ParsedCells:
@@ -69,7 +76,10 @@ def read_columns(table: OpenTable, names: Collection[str], judge: Judge) -> Whol
     guesses = judge(head)
     if blocks is not None:
         notes = tuple(dict.fromkeys(note for block in blocks for note in block.notes))
-        return WholeColumns(sum(block.rows for block in blocks), guesses, {}, head, notes)
+        sizes = Counter[str]()
+        for block in blocks:
+            sizes[block.split] += block.rows
+        return WholeColumns(sizes, guesses, {}, head, notes)
     whole = _stream(table, {name: guess for name, guess in guesses.items() if guess.kind != "ignore" or not guess.is_settled})
     if misfits := [name for name in whole.guesses if name not in whole.values and name not in whole.cells]:
         whole.cells.update(_stream(table, dict.fromkeys(misfits, Guess("category"))).cells)
@@ -83,15 +93,18 @@ def _stream(table: OpenTable, guesses: dict[str, Guess]) -> WholeColumns:
     parts: dict[str, list[Cells]] = {name: [] for name in guesses if name not in values}
     row_bytes, free = _NUMBER_BYTES * len(values) + 8 * len(parts) + _ROW_BYTES, available()
     plain = tuple(position[name] for name in values if guesses[name].kind == "number" and not guesses[name].notation.fields)
-    rows, notes, misfits = 0, dict[str, None](), set[str]()
+    sizes = Counter[str]()
+    notes = dict[str, None]()
+    misfits = set[str]()
 
-    def convert(read: Callable[[], RowBlock]) -> tuple[RowBlock, dict[str, ParsedCells]]:
-        block = read()
+    def convert(read: Callable[..., RowBlock]) -> tuple[RowBlock, dict[str, ParsedCells]]:
+        block = read(plain)
         parsed = {name: parse(block.columns[position[name]], guesses[name]) for name in values if name not in misfits}
         return block._replace(columns=[cells.compacted(block.columns[position[name]]) for name in parts]), parsed
 
-    for block, parsed in in_threads(convert, table.blocks(plain)):
-        rows += block.rows
+    for block, parsed in in_threads(convert, table.blocks()):
+        sizes[block.split] += block.rows
+        rows = sizes.total()
         notes |= dict.fromkeys(block.notes)
         expected = max(rows, round(rows / block.fraction / 2))  # half, as the first rows may be shorter than the others
         if expected * row_bytes > free:
@@ -109,7 +122,7 @@ def _stream(table: OpenTable, guesses: dict[str, Guess]) -> WholeColumns:
             if invalid.any():
                 misfits.add(name)
     fitting = {name: column[:rows] for name, column in values.items() if name not in misfits}
-    return WholeColumns(rows, guesses, fitting, {name: cells.joined(parts.pop(name)) for name in [*parts]}, tuple(notes))
+    return WholeColumns(sizes, guesses, fitting, {name: cells.joined(parts.pop(name)) for name in [*parts]}, tuple(notes))
 
 
 def in_threads(work: Callable[[Any], T], blocks: Iterable[Any], ahead: int = 2) -> Iterator[T]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,6 +18,7 @@ from hpcai.data.table.featurize import CategoryColumn, NumberColumn
 from hpcai.data.table.formats import OpenTable
 from hpcai.data.table.guess import IMPUTE, MAX_CATEGORIES, MAX_NAME_CHARS, DecimalMark, Guess, Problem
 from hpcai.data.table.labels import Labels
+from hpcai.data.table.names import group_by
 from hpcai.data.table.roles import ColumnRoles
 from hpcai.data.table.splits import SplitKeys
 
@@ -80,12 +81,17 @@ def convert_columns(
             problems += _category_problems(name, coded[name], options) if name != roles.group else []
         elif entry.kind != "ignore" and column is not None:
             values[name] = columns.parse(column, entry).values
+    named = coded | {name: label.names for name, label in by_label.items() if label.names and label.numbers is None}
     keys, weights = _split_keys(roles, guesses, values, coded, problems), _weights(roles, guesses, values, problems)
     _leave_out_indices(guesses, values, roles, bool(coded))
     problems = _with_joined_headers(table, problems) + _missing_cells(values, by_label, options)
     for name, label in by_label.items():
         if label.numbers is not None and label.numbers.dtype != object and not guesses[name].warning:
             guesses[name] = guesses[name]._replace(warning=indices.number_warning(name, label.numbers, is_guessed=False))
+    for name, texts in named.items():
+        key = str.casefold if name == roles.group else cells.spelling_key  # 1 and 1.0 are one group
+        warnings = (guesses[name].warning, _spelling_warning(texts.values, key))
+        guesses[name] = guesses[name]._replace(warning="; ".join(filter(None, warnings)))
     numbers = [
         feature for name in table.names if name in values for feature in _number_features(name, values.pop(name), guesses, like)
     ]
@@ -93,8 +99,21 @@ def convert_columns(
         CategoryColumn(name, column, like.get(name), roles.kinds.get(name, ("",))[0] != "category")
         for name, column in coded.items()
     ]
+    place = {name: i for i, name in enumerate(like)}  # the earlier model's weights expect its order
+    numbers.sort(key=lambda column: place.get(column.fields["name"], len(place)))
+    categories.sort(key=lambda column: place.get(column.name, len(place)))
     in_order = [by_label[name] for name in roles.labels if name in by_label]
     return JudgedTable(guesses, numbers, categories, in_order, keys, weights), problems
+
+
+def _spelling_warning(values: list[str], key: Callable[[str], str]) -> str:
+    """Return a warning about different values with one key. They stay apart, since mA is not MA."""
+    if len({*map(key, values)}) == len(values):
+        return ""
+    twins = sorted(sorted(group) for group in group_by(key, values).values() if len(group) > 1)
+    listed = ", ".join(" and ".join(map(cells.quote_cell, group[:4])) for group in twins[:3])
+    more = f", as in {counted(len(twins) - 3, 'more case')}" if len(twins) > 3 else ""
+    return f"{listed} count as different values{more}; if they mean the same, spell them alike"
 
 
 def _with_joined_headers(table: OpenTable, problems: list[Problem]) -> list[Problem]:

@@ -24,6 +24,7 @@ from hpcai.data.files import kind_of, opened
 from hpcai.data.table import layout
 from hpcai.data.table.cells import MISSING_TEXT, is_blank, quote_cell
 from hpcai.data.table.layout import COMMENT, TOP_ROWS, Header, PendingBlock, RowBlock
+from hpcai.data.table.names import header_scorer
 from hpcai.errors import DataError
 
 BLOCK_BYTES = 1 << 20
@@ -162,6 +163,7 @@ NumberedRows = list[tuple[int, list[str]]]
 
 def _choose_delimiter(path: Path, lines: list[str], declared: str, expected: Collection[str]) -> tuple[str, NumberedRows]:
     """Return the delimiter and the first rows. The delimiter gives the most expected names, and rows of one width."""
+    header_score = header_scorer(expected)
     text, scored, failure = "".join(lines[:TOP_ROWS]), [], None
     for delimiter in [declared] if declared else [mark for mark in _DELIMITERS if mark in text or mark == ","]:
         try:
@@ -170,7 +172,7 @@ def _choose_delimiter(path: Path, lines: list[str], declared: str, expected: Col
             failure = failure or error
             continue
         width, share = layout.usual_width([row for _, row in rows])
-        hits = max((sum(name in expected for name in layout.names_in(row, expected)) for _, row in rows), default=0)
+        hits = max((header_score(layout.names_in(row, expected)) for _, row in rows), default=0)
         is_regular = width > 1 and share > 0.5
         is_plausible = delimiter != SPACES or (is_regular and share > 0.9)
         # Without names commas lose a tie, since they also occur in numbers.

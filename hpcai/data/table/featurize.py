@@ -21,7 +21,7 @@ from hpcai.core.text import counted, name_list, quoted
 from hpcai.core.xp import Array
 from hpcai.data.preprocessing import MAX_DEVIATIONS, MAX_ENCODED_COLUMNS, Scale, column_groups, fit_scale, is_number, scale_of
 from hpcai.data.sparse import RowSplit
-from hpcai.data.table.cells import TRUTH, CodedTexts, match, meaning
+from hpcai.data.table.cells import TRUTH, CodedTexts, match, meaning, unseen_values
 from hpcai.data.table.columns import in_threads
 from hpcai.errors import DataError
 from hpcai.ops.reference.sparse import packed
@@ -102,7 +102,7 @@ def dense_features(numbers: list[NumberColumn], categories: Sequence[CategoryCol
         raise DataError(f"one-hot, the table has {width:,} features in each of {count:,} rows, more than fit into memory")
     x, encoding, warnings = _standardized(numbers, rows, width)
     reasons = {}
-    for (name, (codes, values), _, _), column in zip(categories, one_hot, strict=True):
+    for (name, (codes, values), like, _), column in zip(categories, one_hot, strict=True):
         index = match(values, column["values"])
         for part, selected in zip(x, (rows.train, rows.others), strict=True):
             feature = index[codes[selected]]
@@ -114,6 +114,9 @@ def dense_features(numbers: list[NumberColumn], categories: Sequence[CategoryCol
             f"the {len(shown):,} most frequent of {len(values):,} values" if "rare" in column else counted(len(shown), "value")
         )
         reasons[name] = f"{amount}: {name_list(shown)}"
+        unknown = [values[code] or "(missing)" for code in np.unique(codes[rows.train]) if index[code] < 0] if like else []
+        if unknown := unseen_values(unknown, column):
+            warnings += (f"column {name!r}: the checkpoint's model has no feature for {name_list(unknown)}",)
         unseen = [values[code] or "(missing)" for code in np.unique(codes[rows.others]) if index[code] < 0]
         if unseen and "rare" not in column:
             reasons[name] += f"; not in the training rows: {name_list(unseen)}"

@@ -24,7 +24,7 @@ from hpcai.data.table import cells, csv_text, layout
 from hpcai.data.table.cells import Cells
 from hpcai.data.table.csv_text import Dialect
 from hpcai.data.table.layout import Blocks, Header, PendingBlock, RowBlock
-from hpcai.data.table.names import normalize_name, unique_names
+from hpcai.data.table.names import header_scorer, match_names, normalize_name, unique_names
 from hpcai.errors import DataError
 
 BLOCK_ROWS = 1 << 15
@@ -60,6 +60,7 @@ class OpenTable(NamedTuple):
         name: the table in messages.
         dialect: of a text; None for other formats.
         categorical: the columns that the file or DataFrame declares as categorical.
+        aliases: for some columns, the name that replaces the header's.
     """
 
     name: str
@@ -69,21 +70,27 @@ class OpenTable(NamedTuple):
     categorical: Collection[str] = ()
     rows: str = "data"
     totals_by_name: bool = False
+    aliases: Mapping[str, str] = {}
 
     @property
     def names(self) -> list[str]:
         """A name of its own for each column."""
-        return unique_names(self.header.names)
+        return [self.aliases.get(name, name) for name in unique_names(self.header.names)]
 
-    def blocks(self, numeric: tuple[int, ...] = ()) -> Iterator[Callable[[], RowBlock]]:
-        """Yield a function for each block that reads its rows. numeric: see PendingBlock.
+    def named_like(self, wanted: Iterable[str]) -> OpenTable:
+        """Return the table with the wanted names for the columns that have them in another case."""
+        aliases = {column: name for name, column in match_names(wanted, unique_names(self.header.names)).items()}
+        return self._replace(aliases=aliases, categorical=[aliases.get(name, name) for name in self.categorical])
+
+    def blocks(self) -> Iterator[Callable[..., RowBlock]]:
+        """Yield a function for each block that reads its rows. It may be given `numeric`: see PendingBlock.
 
         Raises: DataError, also from these functions.
         """
         for number, pending in enumerate(self.raw_blocks()):
-            yield partial(self._read, pending, numeric, number == 0)
+            yield partial(self._read, pending, number == 0)
 
-    def _read(self, pending: PendingBlock, numeric: tuple[int, ...], is_first: bool) -> RowBlock:
+    def _read(self, pending: PendingBlock, is_first: bool, numeric: tuple[int, ...] = ()) -> RowBlock:
         block = pending.read(() if pending.is_last else numeric)
         if self.rows == "all":
             return block
@@ -197,7 +204,8 @@ def flat_arrays(batch: Mapping[str, Array]) -> dict[str, Array]:
 def _frame_columns(frame: Any, only: Collection[str] | None = None) -> tuple[list[str], list[Cells]]:
     keys = list(frame.column_names if isinstance(frame, pa.Table) else frame.columns)
     by_position = getattr(frame, "iloc", None)  # only pandas allows a name twice
-    kept = [i for i, key in enumerate(keys) if only is None or normalize_name(str(key)) in only]
+    folded = {name.casefold() for name in only or ()}
+    kept = [i for i, key in enumerate(keys) if only is None or normalize_name(str(key)).casefold() in folded]
     columns = [column_cells(frame[keys[i]] if by_position is None else by_position[:, i]) for i in kept]
     return [normalize_name(str(keys[i])) for i in kept], columns
 
@@ -218,22 +226,11 @@ def with_labels(name: str, frame: Any, y: Any, labels: Sequence[str] = ()) -> An
         own, targets = [str(getattr(y, "name", None) or "y")], [column_cells(y)]
     if labels and len(labels) != len(targets):
         raise DataError(f"{name}: expected {len(labels)} labels for each row, got y of shape {np.shape(y)}")
+    if len(matches := match_names(labels, own)) == len(own):
+        targets = [targets[own.index(matches[label])] for label in labels]
     features = [(column, values) for column, values in zip(*_frame_columns(frame), strict=True) if column not in labels]
     names = unique_names([*(column for column, _ in features), *(labels or own)])
     return pa.table([*(values for _, values in features), *targets], names)
-
-
-def open_pairs(name: str, pairs: Sequence[tuple[Any, Any]]) -> tuple[OpenTable, list[str]]:
-    """Open pairs of a DataFrame and its labels as one table, and return the names of its label columns. Raises: DataError."""
-    first = with_labels(name, *pairs[0])
-    labels = first.column_names[len(pairs[0][0].columns) :]
-    sides, joined = [first, *(with_labels(name, x, y, labels) for x, y in pairs[1:])], []
-    for column in first.column_names:
-        if column not in sides[-1].column_names:
-            raise DataError(f"{name}: x_test has no column {printable(column)!r}, which the rows for training have")
-        parts = [side[column].combine_chunks() for side in sides]
-        joined.append(cells.joined(parts if len({part.type for part in parts}) == 1 else [*map(cells.spelled, parts)]))
-    return _in_memory(name, first.column_names, joined)._replace(rows="all"), labels
 
 
 def column_cells(column: Any) -> Cells:
@@ -386,7 +383,7 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
             top = [(i, row) for i, row in spelled if "".join(row).strip()]
             header = layout.find_header([row for _, row in top], reading.expected, reading.has_header, reading.rows != "all")
             above = top[header.rows - 1][0] + 1 if header.rows else 0
-            score = sum(name in reading.expected for name in header.names), len(top) > 1
+            score = header_scorer(reading.expected)(header.names), len(top) > 1
             if best is None or score > best[0]:
                 best = score, name, header, rows[above:], (sheet.start or (0, 0))[0] + above + 1
     if best is None:

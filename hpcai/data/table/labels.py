@@ -24,6 +24,7 @@ from hpcai.data.preprocessing import (
     round_trips,
     scale_of,
 )
+from hpcai.data.spec import DataSpec, class_positions, classes_like
 from hpcai.data.table import cells, guess
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.featurize import sort_codes
@@ -144,7 +145,10 @@ def encode_labels(labels: Labels, train: Array, others: Array, options: DataOpti
             encoded(labels.numbers[train], like), encoded(labels.numbers[others], like), 0, unit, encoding, "regression"
         )
     if labels.numbers is not None:
-        targets = make_targets(labels.numbers[train], labels.numbers[others], options.task)
+        task = options.task
+        if like.get("kind") == "classes" and not task and {*labels.numbers[labels.present].tolist()} <= {*like["values"]}:
+            task = "classification"  # some of many classes would look like a quantity
+        targets = make_targets(labels.numbers[train], labels.numbers[others], task)
         if not targets.classes or labels.names is None:
             return targets
     assert labels.names is not None
@@ -154,3 +158,13 @@ def encode_labels(labels: Labels, train: Array, others: Array, options: DataOpti
     class_of_code[order] = np.arange(len(order))
     names = [values[code] for code in order]
     return class_targets(class_of_code[codes[train]], class_of_code[codes[others]], names, requested=True)
+
+
+def numbered_like(model: DataSpec, targets: Targets) -> Targets:
+    """Return the targets with the numbers that their classes have in an earlier model."""
+    own = targets.encoding.get("values", [])
+    classes = classes_like(model, own)
+    if classes == own:
+        return targets
+    numbers = np.array(class_positions(own, classes))
+    return class_targets(numbers[targets.train], numbers[targets.test], classes, requested=True)

@@ -15,7 +15,7 @@ from hpcai.core.xp import Array
 from hpcai.data.preprocessing import is_number
 from hpcai.data.table import cells
 from hpcai.data.table.cells import Cells, Notation, quote_cell
-from hpcai.data.table.names import normalize_name
+from hpcai.data.table.names import header_scorer, normalize_name
 
 TOP_ROWS = 300
 """The header must be among this many rows."""
@@ -49,6 +49,7 @@ class RowBlock(NamedTuple):
         locate: locate(i) names the place of row i in the file, as in "line 7".
         notes: for the user, about rows that were left out.
         fraction: how much of the table has been read with this block; 1 if that is unknown.
+        split: that of the rows' file; "train" unless they are given for "test" or "validation".
     """
 
     columns: list[Cells]
@@ -56,6 +57,7 @@ class RowBlock(NamedTuple):
     locate: Callable[[int], str]
     notes: tuple[str, ...] = ()
     fraction: float = 1.0
+    split: str = "train"
 
     def select(self, rows: Array) -> RowBlock:
         """Return only these rows."""
@@ -100,7 +102,11 @@ def names_in(row: Sequence[str], expected: Collection[str]) -> list[str]:
     names = [normalize_name(cell) for cell in row]
     if all(len(name) > 2 and name[0] == name[-1] == "'" for name in names) and not any(name in expected for name in names):
         names = [name[1:-1] for name in names]
-    if names[0].startswith("#") and (names[0].startswith("# ") or names[0][1:] in expected) and names[0] not in expected:
+    if (
+        names[0].startswith("#")
+        and (names[0].startswith("# ") or header_scorer(expected)([names[0][1:]]))
+        and names[0] not in expected
+    ):
         names[0] = names[0][1:].strip()
     return names
 
@@ -120,7 +126,8 @@ def find_header(grid: Grid, expected: Collection[str], has_header: bool = True, 
     if not has_header:
         return Header([""] * width, plain, _skipped(grid, plain))
     candidates = (*(i for i in wide if i <= plain + _MAX_FOOTER_ROWS), 0)
-    hits = {i: sum(name in expected for name in {*names_in(grid[i], expected)}) for i in candidates}
+    score = header_scorer(expected)
+    hits = {i: score({*names_in(grid[i], expected)}) for i in candidates}
     best = max(hits, key=lambda i: (hits[i], not grid[i][0].startswith(COMMENT)))
     at = best if hits[best] and not (best > plain and _is_data(grid[best], grid[best + 1 :], grid[plain:best])) else plain
     if at > plain and filled[plain] >= usual and _is_data(grid[plain], grid[at + 1 :]):  # a row of data is no title

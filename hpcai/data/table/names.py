@@ -74,23 +74,36 @@ def group_by(key: Callable[[str], str], names: Iterable[str]) -> dict[str, list[
     return groups
 
 
+def header_scorer(expected: Collection[str]) -> Callable[[Iterable[str]], int]:
+    """Return a function that scores a row as a header: 2 for each expected name, and 1 for each in another case."""
+    folded = {name.casefold() for name in expected}
+    return lambda names: sum(2 if name in expected else 1 for name in names if name.casefold() in folded)
+
+
 def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str], list[str]]:
     """Return the columns that an option's list means, and the parts that mean no column.
 
-    A command line cuts a list at every comma, so neighbouring parts may be one name.
+    A command line cuts a list at every comma, so neighbouring parts may be one name. Case matters only between columns that
+    differ in nothing else.
 
     >>> find_columns(["City", "state", "Depth [m]", "size"], ["City, state", "Depth [m]", "City"])
     (['City, state', 'Depth [m]'], ['size'])
     """
     remaining = [normalize_name(part) for part in parts]
     by_loose_name = {_loose(name): name for name in names} if remaining else {}
+    by_case = group_by(str.casefold, by_loose_name)
+
+    def find(name: str) -> str | None:
+        similar = by_case.get(_loose(name).casefold(), [])
+        return by_loose_name.get(similar[0] if len(similar) == 1 else _loose(name))
+
     columns, unknown = [], []
     while remaining:
         joined = [",".join(remaining[:count]) for count in range(1, min(len(remaining), _MAX_COMMAS + 1) + 1)]
-        count = max((i + 1 for i, name in enumerate(joined) if _loose(name) in by_loose_name), default=0)
+        count = max((i + 1 for i, name in enumerate(joined) if find(name) is not None), default=0)
         if count:
             name = joined[count - 1]
-            columns.append(name if name in names else by_loose_name[_loose(name)])
+            columns.append(name if name in names else str(find(name)))
         else:
             unknown.append(remaining[0])
         del remaining[: count or 1]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -17,13 +18,16 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.options import SMALL_TABLE_ROWS, DataOptions
 from hpcai.data.preprocessing import MAX_ENCODED_COLUMNS, Targets, Task, joined_targets, label_columns
 from hpcai.data.sparse import CsrMatrix, RowSplit, sparse_dataset
-from hpcai.data.table import columns, featurize, formats, guess, labels, splits
+from hpcai.data.spec import DataSpec, class_positions
+from hpcai.data.table import columns, featurize, formats, guess, labels, parts, splits
 from hpcai.data.table.convert import JudgedTable, convert_columns, judge_of
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import Guess, Problem
 from hpcai.data.table.layout import CHECKED_TOTAL, NO_TOTAL
-from hpcai.data.table.names import list_columns, numbered
-from hpcai.data.table.roles import ColumnRoles, expected_names, find_roles
+from hpcai.data.table.names import find_columns, list_columns, numbered
+from hpcai.data.table.parts import SplitFiles, TablePart
+from hpcai.data.table.roles import ColumnRoles, earlier_labels, expected_names, find_roles, named_like_model
+from hpcai.data.table.split_record import ROWS, SplitRecord, checksum, signatures
 from hpcai.data.table.splits import SplitKeys
 from hpcai.data.validation import Validation, split_off_validation
 from hpcai.errors import DataError
@@ -37,9 +41,15 @@ _LISTED_COLUMNS = 60
 
 def read_table(path: Path, options: DataOptions) -> Dataset:
     """Read a file as `table_dataset` does; formats.py lists the formats. Raises: DataError."""
-    table = formats.open_file(path, reading_of(options))
+    return read_tables(f"csv:{path}", {"all": [path]}, options)
+
+
+def read_tables(name: str, files: SplitFiles, options: DataOptions) -> Dataset:
+    """Read several files as one table. Without test files those for validation are for testing. Raises: DataError."""
+    opened = parts.open_parts(files, partial(formats.open_file, reading=reading_of(options)))
+    table = opened[0].table
     if not table.header.is_data:
-        return table_dataset(f"csv:{path}", table, options)
+        return _read_parts(name, opened, options)
     names, label = table.header.names, str(options.label)
     if not re.fullmatch(r"column\d+", label):
         label = numbered(names.index(label) if label in names else len(names) - 1)
@@ -49,32 +59,57 @@ def read_table(path: Path, options: DataOptions) -> Dataset:
     )
     problem = Problem("", text, options=(("--no-header", ""), ("--label-column", label)))
     options = options._replace(label=label, has_header=False)
-    table = formats.open_file(path, reading_of(options))
-    if not {*expected_names(options)} <= {*table.names}:
+    opened = parts.open_parts(files, partial(formats.open_file, reading=reading_of(options)))
+    if find_columns(expected_names(options), opened[0].table.names)[1]:
         raise guess.refusal(table.name, [problem], {}, options)
-    return table_dataset(f"csv:{path}", table, options, known=[problem])
+    return _read_parts(name, opened, options, [problem])
 
 
-def read_frames(name: str, parts: Sequence[Any], options: DataOptions) -> Dataset:
+def _read_parts(name: str, opened: Sequence[TablePart], options: DataOptions, known: Sequence[Problem] = ()) -> Dataset:
+    """Return the data set of some files or DataFrames. known: see `table_dataset`."""
+    opened = [part._replace(table=named_like_model(part.table, options)) for part in opened]
+    roles = find_roles(opened[0].table, options)
+    usable = [part for part in opened if parts.is_usable(part, roles.labels)]
+    table = parts.join(name, usable, {*filter(roles.is_read, opened[0].table.names)})
+    dataset = table_dataset(name, table, options, known)
+    if unusable := [part.table.name for part in opened if not parts.is_usable(part, roles.labels)]:
+        warning = f"left out, for lack of the column {name_list(roles.labels)}: {printable(', '.join(unusable[:5]))}"
+        return dataset._replace(warnings=(warning, *dataset.warnings))
+    return dataset
+
+
+def read_frames(name: str, data: Sequence[Any], options: DataOptions) -> Dataset:
     """Read a DataFrame as `table_dataset` does. Raises: DataError.
 
-    parts: (frame,), (frame, the name or names of its labels), (x, y), or (x, y, x_test, y_test).
+    data: (frame,), (frame, the name or names of its labels), (x, y), or (x, y, x_test, y_test).
     """
-    frame, *others = parts
+    frame, *others = data
     if not others or is_label_name(others[0], frame):
         label = others[0] if others else options.label
         options = options._replace(label=str(label) if isinstance(label, int) else label)
         return table_dataset(name, formats.open_frame(name, frame, reading_of(options)), options)
-    if len(parts) == 4 and (options.group or options.time):
-        raise DataError(f"{name}: x_test gives the test rows; leave --group-column and --time-column out")
-    table, label = formats.open_pairs(name, [*zip(parts[::2], parts[1::2], strict=True)])
-    return table_dataset(name, table, options._replace(label=label), len(parts[2]) if len(parts) == 4 else 0)
+    y = others[0]
+    inherited = earlier_labels(options)
+    is_unnamed = not hasattr(y, "columns") and getattr(y, "name", None) is None
+    if not is_unnamed or np.size(y) != len(frame) * len(inherited):
+        inherited = []
+    frames = {"train": formats.with_labels(name, frame, y, inherited)}
+    label = inherited or frames["train"].column_names[len(frame.columns) :]
+    if len(data) == 4:
+        frames["test"] = formats.with_labels(name, data[2], data[3], label)
+    names = {"train": "x" if "test" in frames else name, "test": "x_test"}
+    reading = TableReading(rows="all")
+    opened = [TablePart(split, formats.open_frame(names[split], rows, reading)) for split, rows in frames.items()]
+    return _read_parts(name, opened, options._replace(label=label))
 
 
 def reading_of(options: DataOptions) -> TableReading:
     """Return how to find the table. A run of an earlier version took every row, so a run that continues it does too."""
-    is_older = options.like is not None and "missing" not in options.like
-    by_name = options.like is not None and CHECKED_TOTAL not in options.like
+    like = options.like
+    if like is not None and "columns" not in like and DataSpec.parse(like).inputs:  # that run read no table
+        like = None
+    is_older = like is not None and "missing" not in like
+    by_name = like is not None and CHECKED_TOTAL not in like
     rows: Literal["all", "data"] = "all" if is_older else "data"
     return TableReading(expected_names(options), options.encoding or "", options.has_header, rows, by_name)
 
@@ -98,22 +133,20 @@ load_csv = load
 """An earlier name of `load`."""
 
 
-def table_dataset(
-    name: str, table: OpenTable, options: DataOptions, test_rows: int = 0, known: Sequence[Problem] = ()
-) -> Dataset:
+def table_dataset(name: str, table: OpenTable, options: DataOptions, known: Sequence[Problem] = ()) -> Dataset:
     """Return a table as a data set, whose notes say how each column was read.
 
     Numbers are standardised with the mean and deviation of the training rows, dates become numbers, and categories become
-    one-hot. A fifth of the rows is for testing (see splits.py), or the last `test_rows`.
+    one-hot. A fifth of the rows is for testing (see splits.py), unless the table's parts give the split.
 
     Raises: one DataError with all that is wrong with the cells, and the options that help. known: problems that were
     found before.
     """
+    table = named_like_model(table, options)
     roles = find_roles(table, options)
     options = _with_label_kind(options, roles)
     options = _with_earlier_marks(options, roles)
-    needed = {*roles.labels, roles.group, roles.time, roles.weight}
-    read = {column for column in table.names if column in needed or roles.kinds.get(column, ("",))[0] != "ignore"}
+    read = {*filter(roles.is_read, table.names)}
     whole = columns.read_columns(table, read, judge_of(table, roles, options))
     if whole.rows < MIN_ROWS or len(read) <= len(roles.labels):
         raise DataError(
@@ -131,11 +164,11 @@ def table_dataset(
             f"{printable(', '.join(reasons[:5])[:600])}; --columns NAME=category or NAME=number keeps a column"
         )
     try:
-        rows = _split(judged, options, test_rows)
+        split = _split(judged, roles, options, _given_split(whole.sizes, options))
     except DataError as error:
         raise DataError(f"{table.name}: {error}") from None
-    notes = (*table.header.notes, *whole.notes)
-    dataset = _build_dataset(name, table.name, judged, rows, roles, options)
+    notes = (*table.header.notes, *whole.notes, *roles.notes)
+    dataset = _build_dataset(name, table.name, judged, split, roles, options)
     dataset = dataset._replace(notes=(dataset.notes[0], *dict.fromkeys(notes), *dataset.notes[1:]))
     if any(note.endswith(NO_TOTAL) for note in notes):
         dataset = dataset._replace(encoding=(dataset.encoding or {}) | {CHECKED_TOTAL: True})
@@ -161,7 +194,7 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
     Raises: DataError.
     """
     arrays = formats.flat_arrays(frame)
-    table = formats.open_arrays(name, arrays)
+    table = named_like_model(formats.open_arrays(name, arrays), options)
     options = options._replace(label=(), group=None, time=None, weight=None, hash_bits=0)
     roles = find_roles(table, options)
     options = _with_earlier_marks(options, roles)
@@ -169,7 +202,7 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
     for column, array in objects.items():
         if any(isinstance(cell, (bytes, list, np.ndarray)) for cell in array):
             roles.kinds.setdefault(column, ("ignore", "neither numbers nor texts"))
-    read = {column for column in table.names if roles.kinds.get(column, ("",))[0] != "ignore"}
+    read = {*filter(roles.is_read, table.names)}
     whole = columns.read_columns(table, read, judge_of(table, roles, options))
     for column, entry in whole.guesses.items():
         if entry.problem and column in objects and column not in roles.kinds:
@@ -210,38 +243,100 @@ def _with_label_kind(options: DataOptions, roles: ColumnRoles) -> DataOptions:
     if len(roles.labels) > 1 or "number" in kinds:
         return options._replace(task="regression")
     if roles.like and not options.task and "category" not in kinds:
-        was_regression = roles.like["label"]["kind"] != "classes"
+        was_regression = roles.like["label"]["kind"] in ("number", "numbers")
         return options._replace(task="regression") if was_regression else options
     return options
 
 
-def _split(judged: JudgedTable, options: DataOptions, test_rows: int) -> RowSplit:
+class _TableSplit(NamedTuple):
+    """The result of `splits.split_rows`, and its arguments."""
+
+    rows: RowSplit
+    validation: Validation | None
+    strata: Array | None
+    given: list[int]
+
+
+def _given_split(sizes: Counter[str], options: DataOptions) -> list[int]:
+    """Return `given` of `splits.split_rows`. sizes: the rows of each split. Raises: DataError for options that split too."""
+    if len(sizes) == 1:
+        return []
+    if "train" not in sizes:
+        raise DataError("expected rows for training, got only files for testing and validation; add one, such as train.csv")
+    if options.group or options.time:
+        raise DataError("a test file or x_test gives the test rows; leave --group-column and --time-column out")
+    if options.validation and sizes["test"] and sizes["validation"]:
+        raise DataError("a file gives the validation rows; leave --validation out")
+    return [sizes["train"], sizes["train"] + (sizes["test"] or sizes["validation"])]
+
+
+def _split(judged: JudgedTable, roles: ColumnRoles, options: DataOptions, given: list[int]) -> _TableSplit:
     present = np.logical_and.reduce([label.present for label in judged.labels])
     validation = options.validation
-    if validation is None and 10 * MIN_ROWS <= np.count_nonzero(present) <= SMALL_TABLE_ROWS:
+    has_validation = validation is not None or (given and given[1] < len(present))
+    if not has_validation and 10 * MIN_ROWS <= np.count_nonzero(present) <= SMALL_TABLE_ROWS:
         few_keys = judged.keys is not None and len(np.unique(judged.keys.keys[present])) < 10
         validation = None if few_keys else options.validation_if_small
-    strata = None if options.task == "regression" else judged.labels[0].strata
-    return splits.split_rows(present, judged.keys, validation, strata, test_rows)
+    strata = _strata(judged.labels[0], roles, options) if validation and judged.keys is None else None
+    return _TableSplit(splits.split_rows(present, judged.keys, validation, strata, given), validation, strata, given)
+
+
+def _strata(label: labels.Labels, roles: ColumnRoles, options: DataOptions) -> Array | None:
+    """Return the strata of the validation rows: as in the earlier run, which may have guessed the kind that it now gives."""
+    like = roles.like or {}
+    earlier = SplitRecord(**like.get(ROWS, {}))
+    if earlier.strata is None or not like["label"]["kind"]:
+        return None if options.task == "regression" else label.strata
+    if label.names is not None and like["label"]["kind"] == "classes":
+        classes = np.array(class_positions(label.names.values, like["label"]["values"]))[label.names.codes]
+        if (classes[label.present] >= 0).all():
+            return earlier.strata_of(classes)
+    return label.strata
+
+
+def _record(split: _TableSplit, x: featurize.TableFeatures, y: Targets, is_hashed: bool) -> SplitRecord:
+    """Return the record by which predictions find the rows of the split."""
+    rows = split.rows
+    train = signatures(x.train)
+    others = train[rows.others] if is_hashed else signatures(x.test)
+    strata: list[int] | None = None if split.strata is None else []
+    if split.strata is not None and y.classes:
+        of_class = np.zeros(y.classes, split.strata.dtype)
+        of_class[y.train] = split.strata[rows.train]
+        of_class[y.test] = split.strata[rows.others]
+        strata = np.unique(of_class, return_inverse=True)[1].tolist()
+    return SplitRecord(
+        train=checksum(train[rows.train] if is_hashed else train),
+        test=checksum(others[: len(others) - rows.held]),
+        given=split.given,
+        validation=[*(split.validation or ())],
+        strata=strata,
+    )
 
 
 def _targets(table: str, judged: JudgedTable, rows: RowSplit, roles: ColumnRoles, options: DataOptions) -> Targets:
     """Encode the labels. Raises: DataError."""
-    parts, earlier = [], {label["name"]: label for label in label_columns(roles.like["label"])} if roles.like else {}
+    targets = list[Targets]()
+    model = DataSpec.parse(options.like or {})
+    earlier = {label["name"]: label for label in label_columns(roles.like["label"])} if roles.like else {}
     for name in roles.labels:
         try:
             y = labels.encode_labels(judged.labels.pop(0), rows.train, rows.others, options, earlier.get(name, {}))
+            y = labels.numbered_like(model, y)
         except DataError as error:
             raise DataError(f"{table} column {name!r}: {error}") from None
         entry = judged.guesses[name]
         judged.guesses[name] = entry._replace(reason="; ".join(filter(None, (y.description, entry.reason))))
-        parts.append(y._replace(encoding={"name": name} | y.encoding | (entry.notation.fields if entry.kind == "number" else {})))
-    return parts[0] if len(parts) == 1 else joined_targets(parts)
+        targets.append(
+            y._replace(encoding={"name": name} | y.encoding | (entry.notation.fields if entry.kind == "number" else {}))
+        )
+    return targets[0] if len(targets) == 1 else joined_targets(targets)
 
 
 def _build_dataset(
-    name: str, table: str, judged: JudgedTable, rows: RowSplit, roles: ColumnRoles, options: DataOptions
+    name: str, table: str, judged: JudgedTable, split: _TableSplit, roles: ColumnRoles, options: DataOptions
 ) -> Dataset:
+    rows = split.rows
     total = len(judged.labels[0].present)
     if options.hash_bits:
         is_raw = roles.like is not None and "missing" not in roles.like
@@ -265,13 +360,15 @@ def _build_dataset(
     if judged.keys is not None and judged.keys.by == "time":
         notes.append(f"the test rows are the latest by {printable(judged.keys.column)!r}")
     warnings = _column_warnings(judged.guesses)
-    if (earlier := (roles.like or {}).get("split")) and earlier["name"] not in (roles.group, roles.time):
+    if (earlier := (roles.like or {}).get("split")) and earlier["name"].casefold() != (roles.group or roles.time).casefold():
         flag = f"--{earlier['by']}-column {quoted(earlier['name'])}"
         warnings.insert(0, f"the checkpoint's run had {flag}; without it the test rows include rows that it learnt from")
+    encoding = featurize.table_encoding(x.encoding, y.encoding)
+    record = {ROWS: _record(split, x, y, bool(options.hash_bits))._asdict()} if encoding["columns"] else {}
     return dataset._replace(
         warnings=(*warnings, *y.warnings, *x.warnings, *leaks),
         notes=(*notes, *_list_columns(judged.guesses, x.reasons, roles)),
-        encoding=featurize.table_encoding(x.encoding, y.encoding) | _reading_fields(judged.keys, roles, options),
+        encoding=encoding | _reading_fields(judged.keys, roles, options) | record,
         sample_weights=None if judged.weights is None else _normalized(table, judged.weights[rows.train]),
     )
 

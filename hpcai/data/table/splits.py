@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -47,19 +48,20 @@ def split_for_testing(rows: int, keys: SplitKeys | None) -> tuple[Array, Array]:
 
 
 def split_rows(
-    present: Array, keys: SplitKeys | None, validation: Validation | None, strata: Array | None, test_rows: int = 0
+    present: Array, keys: SplitKeys | None, validation: Validation | None, strata: Array | None, given: Sequence[int] = ()
 ) -> RowSplit:
-    """Split the rows that are `present`, (rows,) bool. strata: see `validation_split`. test_rows: if not 0, this many last rows
-    are for testing. Raises: DataError for an empty part.
+    """Split the rows that are `present`, (rows,) bool. Raises: DataError for an empty part.
+
+    strata: see `validation_split`.
+    given: if the data bring their own split, the rows at which the test rows and the validation rows begin.
     """
     rows = len(present)
-    train, test = np.split(np.arange(rows), [rows - test_rows]) if test_rows else split_for_testing(rows, keys)
-    if not present.all():
-        train, test = train[present[train]], test[present[test]]
+    sides = np.split(np.arange(rows), given) if given else [*split_for_testing(rows, keys), np.arange(0)]
+    train, test, held = sides if present.all() else (side[present[side]] for side in sides)
     if not len(train) or not len(test):
         raise DataError(f"{np.count_nonzero(present):,} of {len(present):,} rows have a label, too few to learn from and to test")
     if validation is None:
-        return RowSplit(train, test, 0)
+        return RowSplit(train, np.concatenate([test, held]), len(held))
     if keys is None:
         kept, held = (train[part] for part in validation_split(len(train), validation, None if strata is None else strata[train]))
     else:

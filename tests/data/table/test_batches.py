@@ -29,7 +29,7 @@ def test_batches_get_the_encoding_and_the_bits_of_a_table():
     table = pa.table(columns).flatten()
     y = np.arange(60) % 2
     whole = reader.read_frames("rows", (table, y, table, y), OPTIONS)
-    assert fitted.encoding | {"label": whole.encoding["label"]} == whole.encoding
+    assert fitted.encoding | {key: whole.encoding[key] for key in ("label", "rows")} == whole.encoding
     assert (fitted.width,) == whole.shape
     encode = apply.feature_encoder(fitted.encoding)
     for rows in (slice(None), slice(1, 2), slice(2, 3), slice(0)):

@@ -1,0 +1,81 @@
+"""Records how training split a table, so that predictions find the same rows again, or notice that they cannot."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.data.table.splits import SplitKeys, split_rows
+from hpcai.data.validation import Validation
+from hpcai.ops.reference.sparse import unpacked
+
+ROWS = "rows"
+"""The field of an encoding that holds a SplitRecord."""
+
+_TOLERANCE = 1e-4
+"""How far a row's signature may move when a program saves the table again with fewer digits."""
+
+_CELLS = 1 << 18
+"""Sparse cells are unpacked in pieces of this size."""
+
+
+class SplitRecord(NamedTuple):
+    """The arguments of `split_rows` that are not in the table, and checksums of its result.
+
+    Attributes:
+        train, test: the `checksum` of these rows; empty if it is unknown.
+        given: see `split_rows`.
+        validation: the fields of the Validation that drew some training rows; empty if none did.
+        strata: the stratum of each class in that draw; empty if the targets were the strata; None without strata.
+    """
+
+    train: Sequence[float] = ()
+    test: Sequence[float] = ()
+    given: Sequence[int] = ()
+    validation: Sequence[float] = ()
+    strata: Sequence[int] | None = None
+
+    def strata_of(self, targets: Array) -> Array | None:
+        """Return the stratum of each row."""
+        if self.strata is None:
+            return None
+        return np.array(self.strata)[targets] if self.strata else targets.reshape(-1)
+
+    def select(self, subset: str, present: Array, keys: SplitKeys | None, targets: Array | None) -> Array:
+        """Return the sorted rows for "train" or "test". A table with a given split may hold only that side.
+
+        present: whether each row has a label. Raises: DataError if the table is too small to be split.
+        """
+        if self.given and len(present) < self.given[1]:
+            if subset == "test" or len(present) != self.given[0]:
+                return np.flatnonzero(present)
+            present = np.append(present, True)  # stands for the test rows
+        if subset == "test":
+            rows = split_rows(present, keys, None, None, self.given)
+            return np.sort(rows.others[: len(rows.others) - rows.held])
+        validation = Validation(self.validation[0], int(self.validation[1])) if self.validation else None
+        strata = None if targets is None else self.strata_of(targets)
+        return np.sort(split_rows(present, keys, validation, strata, self.given).train)
+
+
+def signatures(x: Array) -> Array:
+    """Return a number from -1 to 1 for each row of features or of sparse cells. Unlike a hash it outlasts rounding."""
+    if x.dtype.kind == "f":
+        weights = np.sin(np.arange(1.0, x.shape[1] + 1) ** 2) / math.sqrt(x.shape[1])
+        return np.sin(np.einsum("ij,j->i", x, weights.astype(x.dtype)) + 1)
+    pieces = map(unpacked, np.array_split(x, 1 + x.size // _CELLS))
+    return np.concatenate([signatures(values * ((features & 0xFFFF).astype(np.float32) / 0x4000)) for features, values in pieces])
+
+
+def checksum(row_signatures: Array) -> list[float]:
+    """Return the number of some rows, and a sum that does not depend on their order."""
+    return [len(row_signatures), round(float(row_signatures.sum(dtype=np.float64)), 4)]
+
+
+def are_same_rows(expected: Sequence[float], actual: Sequence[float]) -> bool:
+    """Return whether two checksums agree. Those of different rows differ by about the root of their number."""
+    return expected[0] == actual[0] and abs(expected[1] - actual[1]) <= _TOLERANCE * (1 + math.sqrt(expected[0]))
