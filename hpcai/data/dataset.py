@@ -20,9 +20,6 @@ _COUNT_STEP = 1 << 20
 """The number of values that are counted at a time."""
 
 
-OrderedSamples = SampleSource
-
-
 class Dataset(NamedTuple):
     """Samples as flat rows, with a description of the data.
 

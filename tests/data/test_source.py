@@ -14,6 +14,8 @@ from hpcai.data.loading.file_source import FileSource
 from hpcai.data.source import BatchDivision, ObjectSource, RowSource, TextSource, WindowSource
 from hpcai.errors import UsageError
 from hpcai.train.elastic import newcomers
+from hpcai.train.options.parser import parse
+from hpcai.train.rehearsal import dry_run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -119,8 +121,8 @@ def fit(ranks, data, run, **options):
     [
         (3, {"strategy": "gossip:ring"}),
         (3, {"strategy": "ps:sync"}),
-        (2, {"strategy": "ps:ssp:0"}),
-        (3, {"guard": 1}),
+        (2, {"strategy": "ps:async"}),
+        (3, {"guard": True, "guard_every": 2}),
         (3, {"balance": "auto"}),
         (4, {"mesh": "dp=2,pp=2"}),
     ],
@@ -151,6 +153,13 @@ def test_asynchronous_ranks_take_each_sample_once(tmp_path, monkeypatch, capsys,
     fit(3, f"data-files:{folder}", tmp_path / "run", strategy=strategy, data_memory=memory, epochs=1)
     assert sorted(taken) == list(range(701))
     assert ("is not cached on each node" in capsys.readouterr().err) == (memory == "70kB")
+
+
+@pytest.mark.parametrize("flag, words", [("--dry-run", "203"), ("--find-lr", "--lr")])
+def test_rehearsals_read_files(folder, tmp_path, capsys, flag, words):
+    options = parse([flag, "--data", f"data-files:{folder}", "--hidden", "8", "--run-dir", str(tmp_path)])
+    threads.run(2, lambda comm: dry_run.run(options, comm))
+    assert words in capsys.readouterr().out
 
 
 def unchanged(sample, rng):

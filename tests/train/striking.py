@@ -64,7 +64,7 @@ def strike(rank, phase, at, how):
 
 PLACES = {
     "filling": (SampleStore, "_write"),
-    "fetching": (SampleStore, "_local"),
+    "fetching": (SampleStore, "fetch"),
     "binding": (FileSource, "bind"),
     "backward": (step, "cut_micro_batches"),
     "reducing": (step, "reduce_bucket"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.data.files import printable
+from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.errors import DataError, UsageError
 from hpcai.nn import losses
 from hpcai.nn.external import is_external
@@ -104,9 +106,14 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
         return np.bincount(dataset.y_train, minlength=dataset.classes)
     start = sharding.shard_start(dataset.train_samples, comm.rank, comm.size)
     stop = sharding.shard_start(dataset.train_samples, comm.rank + 1, comm.size)
-    counts, failure = np.zeros(dataset.classes, np.int64), None
+    counts = np.zeros(dataset.classes, np.int64)
+    count = partial(_count_into, counts, dataset, np.arange(start, stop))
+    if dataset.source().in_files:  # users' objects may call collectives, which this wait does not allow
+        CommunicatorRanks(comm).on_all(count, "counting the classes")
+        return comm.allreduce(counts)
+    failure = None
     try:
-        _count_into(counts, dataset, np.arange(start, stop))
+        count()
     except Exception as error:
         failure = error
     first = votes.first(comm, None if failure is None else f"{type(failure).__name__}: {failure}")

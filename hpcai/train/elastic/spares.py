@@ -20,6 +20,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership, run_and_agree
 from hpcai.comm.watchdog import timeouts
 from hpcai.data.dataset import Dataset
+from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.errors import RanksLost
 from hpcai.nn.losses import beside_weights
 from hpcai.train.elastic import newcomers
@@ -59,7 +60,7 @@ def training_ranks(plan: TrainingPlan, dataset: Dataset, membership: Membership,
     """Return the communicator of the ranks that train; None on a spare rank. Collective."""
     if not plan.failures.spare_ranks:
         return comm
-    warm_up(plan, dataset)
+    CommunicatorRanks(comm).on_all(lambda: warm_up(plan, dataset), "warming up")
     ranks = comm.split(0 if comm.rank < membership.target_size else None)
     if ranks is not None:
         job.adopt(ranks)

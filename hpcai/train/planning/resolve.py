@@ -16,6 +16,7 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.data.dataset import Dataset
+from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.sparse import SparseRows
 from hpcai.errors import UsageError
 from hpcai.parallel import mesh
@@ -118,7 +119,7 @@ def _with_data(options: Options, origins: Origins, comm: Communicator, ranks: in
     def fitting_context() -> dict[str, Any]:
         return fine_tuning.fitting_context(_with(options, provisional), origins, lambda tried: load_local(tried, origins))
 
-    context = comm.on_root(fitting_context)
+    context = CommunicatorRanks(comm).on_root(fitting_context)
     dataset, _ = _load(_with(options, provisional | context), origins, comm, ranks)
     shortened = _with(options, context)
     final = _with(shortened, comm.on_root(lambda: fine_tuning.defaults(shortened, origins, ranks, dataset)))
@@ -133,10 +134,12 @@ def _load(options: Options, origins: Origins, comm: Communicator, ranks: int) ->
     if data_files.is_read_together(settings):
         compatibility.require_for_loaders(options)
         dataset = data.load(settings, origins, comm)
-        comm.on_root(lambda: prepare(options, origins, ranks, dataset).name)  # the data set itself cannot be sent
+        CommunicatorRanks(comm).on_root(lambda: prepare(options, origins, ranks, dataset).name)  # all ranks have the data set
         return dataset, {"auto_options": ()}
-    dataset = data.broadcast_dataset(comm, lambda: prepare(options, origins, ranks), lambda: load_local(options, origins))
-    return dataset, comm.on_root(lambda: small_table.choose(options, origins, dataset))
+    dataset = data.broadcast_dataset(
+        comm, lambda: prepare(options, origins, ranks), lambda: load_local(options, origins), function=data.function_of(settings)
+    )
+    return dataset, CommunicatorRanks(comm).on_root(lambda: small_table.choose(options, origins, dataset))
 
 
 def prepare(options: Options, origins: Origins, ranks: int, opened: Dataset | None = None) -> Dataset:

@@ -87,7 +87,7 @@ def _layers_if_memory_suffices(plan: TrainingPlan, dataset: Dataset, comm: Commu
 
     Raises: UsageError, on all ranks, if the predicted memory exceeds the free memory. Rank 0 prints the prediction first.
     """
-    need = memory_check.predict(plan, dataset, comm)
+    need = memory_check.predict_with_samples(plan, dataset, comm)
     problem = memory_check.shortage(plan, need, comm)
     if not problem:  # listing the layers allocates one layer's parameters, so it waits until they are known to fit
         layers = comm.on_root(lambda: layer_summaries(parts.build_model(plan.model, dataset), dataset))

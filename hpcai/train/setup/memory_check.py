@@ -34,6 +34,8 @@ from hpcai.train.plan import TrainingPlan
 ACTIVATIONS = "activations, about"
 """The key of `MemoryNeed.by_use` under which a dry run adds its estimate."""
 
+SAMPLES = "cached samples"
+
 
 class MemoryPool(NamedTuple):
     """Memory that some ranks share: its name in messages, a key that identifies the pool, and the free bytes."""
@@ -68,7 +70,7 @@ class MemoryNeed(NamedTuple):
 
 def require(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> None:
     """Raise UsageError, on all ranks alike, if the ranks of a node need more memory than is free there. Collective."""
-    if problem := shortage(plan, predict(plan, dataset, comm), comm):
+    if problem := shortage(plan, predict_with_samples(plan, dataset, comm), comm):
         raise UsageError(problem)
 
 
@@ -83,6 +85,15 @@ def predict(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> MemoryN
         by_use["frozen parameters"] = _frozen_bytes(plan.compute, frozen, axes, on_host and plan.lora.shares_base)
         elements += frozen
     return MemoryNeed(elements, states, by_use)
+
+
+def predict_with_samples(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> MemoryNeed:
+    """As `predict`, with the samples that the first step will load beside a model on the host. Collective."""
+    need = predict(plan, dataset, comm)
+    pending = dataset.source().pending_bytes()
+    if pending and placement.library(plan.compute, comm) is np:
+        need.by_use[SAMPLES] = pending
+    return need
 
 
 def _frozen_bytes(compute: Compute, elements: int, axes: meshes.Sizes, shared: bool) -> int:
@@ -218,6 +229,8 @@ def _parameters(plan: TrainingPlan, dataset: Dataset) -> tuple[int, int, int]:
 def _advice(plan: TrainingPlan, ranks: int, need: MemoryNeed) -> str:
     """Return the end of a message about a shortage. ranks: how many share the pool."""
     helps = [*(_fewer_activations(plan.model) if ACTIVATIONS in need.by_use else []), "a smaller model"]
+    if SAMPLES in need.by_use:
+        helps.append(f"a smaller --data-memory (a rank caches {_gb(need.by_use[SAMPLES])} GB of samples)")
     if plan.origins.weights and not plan.lora:
         helps.append("--lora-rank 8")
     zero = plan.parallelism.zero
