@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted, one_line
+from hpcai.core.text import one_line
 from hpcai.core.xp import Array
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.transforms import as_column as as_column
@@ -35,6 +35,9 @@ MEDIA: tuple[Kind, ...] = ("image", "sound")
 
 _FEATURES: dict[str, Kind] = {"Image": "image", "Audio": "sound"}
 """The kinds of the features that Hugging Face's `datasets` names in a schema."""
+
+REASONS = "\0reasons"
+"""The column that says why a sample is broken; None for an intact one."""
 
 OBJECTS = {b"hpcai": b"object"}
 """The metadata of a field that `shard` wrote from objects. Its type may differ from file to file."""
@@ -212,11 +215,11 @@ def decoded(decode: Callable[[Any], Any], content: Any) -> Any:
         return BrokenCell(one_line(error) or type(error).__name__)
 
 
-def held_rows(columns: Sequence[FileColumn], values: Mapping[str, Any], count: int) -> tuple[Rows, dict[int, str]]:
-    """Return a block as the loader holds it, and by row the reason for each broken sample, whose broken cells are blank.
+def held_rows(columns: Sequence[FileColumn], values: Mapping[str, Any], count: int) -> Rows:
+    """Return `count` samples as the loader holds them. If cells are broken, they are blank, and the rows have REASONS too.
 
     values: by column, as `held` takes them; a column that is absent has missing cells.
-    Raises: MissingValues; ValueError unless each column has `count` cells.
+    Raises: MissingValues.
     """
     reasons: dict[int, str] = {}
 
@@ -232,10 +235,10 @@ def held_rows(columns: Sequence[FileColumn], values: Mapping[str, Any], count: i
     rows: Rows = {}
     for column in columns:
         cells = values[column.name] if column.name in values else [None] * count
-        if len(cells) != count:
-            raise ValueError(f"expected {counted(count, 'sample')}, as at the start, got {len(cells):,}")
         rows |= bisected(column, cells, 0)
-    return rows, dict(sorted(reasons.items()))
+    if reasons:
+        rows[REASONS] = np.array([reasons.get(row) for row in range(count)], object)
+    return rows
 
 
 def held(column: FileColumn, values: Any) -> Any:
