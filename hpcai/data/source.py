@@ -190,6 +190,9 @@ class ObjectSource(SampleSource):
     def read(self, index: Array, buffer: Array, phase: int = 0) -> tuple[Array, Array]:
         """See SampleSource."""
         x, target = take_samples((self.samples,), index, buffer.dtype)
+        is_column_of_labels = self.classes and target.dtype.kind == "i" and target.shape[1:] == (1,)
+        if is_column_of_labels and x.dtype.kind == "f":  # integers may be tokens, with a target for each
+            target = target[:, 0]
         check_batch(x, target, self.shape or x.shape[1:], self.classes)
         return x, target
 
@@ -242,7 +245,7 @@ def take_samples(samples: tuple[Samples, ...], index: Array, dtype: Any, train: 
             f"take gave x of shape {x.shape} and targets of shape {target.shape} for {counted(len(requested), 'sample')}; "
             f"expected ({len(requested)}, ...) and ({len(requested)},) or ({len(requested)}, k)"
         )
-    if x.dtype.kind not in "fiub" or target.dtype.kind not in "fiu":
+    if x.dtype.kind not in "fiub" or target.dtype.kind not in "fiub":
         raise DataError(f"take gave x of {x.dtype} and targets of {target.dtype}; expected numbers")
     x = np.ascontiguousarray(x, dtype if x.dtype.kind == "f" else np.int64)
     target = np.ascontiguousarray(target, np.float64 if target.dtype.kind == "f" else np.int64)

@@ -111,6 +111,14 @@ def test_a_source_gives_each_sample_once_in_one_order_on_any_ranks(name, folder,
     threads.run(3, work)
 
 
+@pytest.mark.parametrize("dtype", [np.uint8, bool])
+def test_an_object_may_give_its_labels_as_a_column(dtype):
+    own = Own()
+    own.take = lambda index: (index[:, None] / 2, (index[:, None] % 2).astype(dtype))
+    _, target = ObjectSource(own, (1,), 2).gather(np.arange(3), np.float32)
+    np.testing.assert_array_equal(target, [0, 1, 0], strict=True)
+
+
 def fit(ranks, data, run, **options):
     options = {"dtype": "f64", "hidden": (8,), "batch": 50, "epochs": 2, "run_dir": str(run)} | options
     return threads.run(ranks, lambda comm: hpcai.fit("mlp", data, comm, **options))[0]

@@ -126,12 +126,9 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
 
 def _count_into(counts: Array, dataset: Dataset, index: Array) -> None:
     source = dataset.source()
-    batch = max(1, min(COUNT_BATCH, COUNT_ELEMENTS // math.prod(dataset.shape)))
+    batch = COUNT_BATCH if dataset.features else max(1, min(COUNT_BATCH, COUNT_ELEMENTS // math.prod(dataset.shape)))
     for begin in range(0, len(index), batch):
         _, target = source.gather(index[begin : begin + batch], np.float32)
-        if target.ndim != 1 or target.dtype.kind != "i" or not ((target >= 0) & (target < dataset.classes)).all():
-            raise DataError(
-                f"--class-weights balanced counts targets: whole numbers at least 0 and below {dataset.classes}; "
-                f"take returned {target.dtype} of shape {target.shape}{f' up to {target.max()}' if target.size else ''}"
-            )
+        if target.ndim != 1:
+            raise DataError(f"--class-weights balanced: expected one class for each sample, got targets of shape {target.shape}")
         counts += np.bincount(target, minlength=dataset.classes)

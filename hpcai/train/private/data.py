@@ -124,9 +124,7 @@ def _of_arrays(name: str, parts: dict[str, Any], settings: DataSettings, data_op
     public = arrays.from_arrays(
         parts["x_test"], parts["y_test"], parts["x_test"], parts["y_test"], task=settings.reading.task, name=name
     )
-    if data_options.like is not None:
-        public = arrays.standardized(public, data_options.like["scales"]) if "scales" in data_options.like else public
-    elif not settings.for_own_model:
+    if data_options.like is None and not settings.for_own_model:
         public = arrays.standardized(public)
     assert public.encoding is not None
     try:
