@@ -9,7 +9,6 @@ import numpy as np
 import xxhash
 
 from hpcai.core.xp import Array
-from hpcai.data.arrays import SCALED
 from hpcai.data.dataset import Dataset, take
 from hpcai.data.preprocessing import parse_integer
 from hpcai.ops import foreign
@@ -75,25 +74,11 @@ def _describe_objects(dataset: Dataset) -> Contents:
     return fields
 
 
-def with_checkpoint_scale(dataset: Dataset, meta: dict[str, Any], reason: str) -> Dataset:
-    """Return the data set with the scale that a checkpoint's model was trained with, if both scale bytes.
-
-    meta: the checkpoint's; reason: ends the note for the user.
-    """
-    inputs = meta.get("inputs") or {}
-    scale, shift = inputs.get("scale", 1.0), inputs.get("shift")
-    if dataset.x_train.dtype != np.uint8 or scale in (1.0, dataset.scale) or shift != dataset.shift:
-        return dataset
-    notes = tuple(note for note in dataset.notes if SCALED not in note)
-    return dataset._replace(scale=scale, notes=(*notes, f"x: {SCALED} from 0 to {2 / scale:.0f}, as {reason}"))
-
-
 def as_checkpoint_read(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
     """Return the data set as the checkpoint's run read it, so that the run can continue. meta: the checkpoint's.
 
-    Earlier versions of hpcai read all bytes as pixels up to 255, and classes such as 01 as numbers.
+    Earlier versions of hpcai read classes such as 01 as numbers.
     """
-    dataset = with_checkpoint_scale(dataset, meta, "in the run that goes on")
     old_values = ((meta.get("encoding") or {}).get("label") or {}).get("values") or []
     label_encoding = (dataset.encoding or {}).get("label") or {}
     names = label_encoding.get("values") or []

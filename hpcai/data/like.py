@@ -16,7 +16,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import Task, decoded, scale_of
 from hpcai.data.sparse import SparseRows
-from hpcai.data.spec import UNSCALED, DataSpec, class_positions, classes_like, column_positions, scale_fields
+from hpcai.data.spec import UNSCALED, DataSpec, class_positions, classes_like, column_positions, has_other_target, scale_fields
 
 MAX_GROWTH = 10
 """Inputs without names count as being in a model's unit if they are at most this many times as large as those that it saw."""
@@ -60,27 +60,45 @@ def read_like(dataset: Dataset, model: DataSpec, task: Task | None = None) -> Da
 
 def _inputs_like(dataset: Dataset, model: DataSpec) -> Dataset:
     data = DataSpec.of(dataset)
-    positions = column_positions(model.inputs, data.inputs)
+    positions = column_positions([column["name"] for column in model.columns], [column["name"] for column in data.columns])
     if positions and min(positions) >= 0:
-        if not (model.is_numeric and data.is_numeric):
-            return dataset
-        return _scaled_like(_with_columns(dataset, positions), model)
+        kinds = [column["kind"] for column in data.columns]
+        is_alike = [column["kind"] for column in model.columns] == [kinds[position] for position in positions]
+        return _scaled_like(_with_columns(dataset, model, positions), model) if is_alike else dataset
     return _scaled_like(dataset, model) if _has_same_unit(dataset, model) else dataset
 
 
-def _with_columns(dataset: Dataset, positions: list[int]) -> Dataset:
-    """Return a data set of named numbers with these columns, in this order."""
-    names = DataSpec.of(dataset).inputs
-    if positions == [*range(len(names))]:
+def _new_encoding(dataset: Dataset) -> dict[str, Any]:
+    """Return a copy of the encoding for samples that change, and so without a table's checksums of its rows."""
+    return {key: value for key, value in (dataset.encoding or {"label": None}).items() if key != "rows"}
+
+
+def _with_columns(dataset: Dataset, model: DataSpec, positions: list[int]) -> Dataset:
+    """Return the data set with the model's columns and categories. positions: of these columns in the data set."""
+    columns = DataSpec.of(dataset).columns
+    names = [
+        f"{column['name']}={value}" if value else column["name"] for column in columns for value in column.get("values", [""])
+    ]
+    starts = np.cumsum([0, *(len(column.get("values", [""])) for column in columns)])
+    features: list[int] = []  # -1 for a category that the data lack
+    for expected, position in zip(model.columns, positions, strict=True):
+        offsets = [0]
+        if "values" in expected:
+            offsets = class_positions(expected["values"], columns[position]["values"])
+            columns[position] = expected
+        features += [-1 if offset < 0 else int(starts[position] + offset) for offset in offsets]
+    if features == [*range(len(names))]:
         return dataset
-    encoding = dict(dataset.encoding or {})
+    encoding = _new_encoding(dataset)
+    if "columns" in encoding:
+        encoding["columns"] = columns
     for key in {"columns", "names", "scales"} & set(encoding):
         encoding[key] = [encoding[key][position] for position in positions]
-    dataset = arrays.map_inputs(dataset, lambda x: x.take(positions, 1))
-    if unused := [names[position] for position in sorted(set(range(len(names))) - set(positions))]:
-        warning = f"not used, since the checkpoint's model does not take them: the columns {name_list(unused)}"
+    dataset = arrays.map_inputs(dataset, lambda x: np.where(np.less(features, 0), 0, x.take(features, 1)))
+    if unused := [names[feature] for feature in sorted(set(range(len(names))) - set(features))]:
+        warning = f"not used, since the checkpoint's model does not take them: {name_list(unused)}"
         dataset = dataset._replace(warnings=(*dataset.warnings, warning))
-    return dataset._replace(shape=(len(positions),), encoding=encoding)
+    return dataset._replace(shape=(len(features),), encoding=encoding)
 
 
 def _has_same_unit(dataset: Dataset, model: DataSpec) -> bool:
@@ -119,12 +137,13 @@ def _unscaled(x: Array, data: DataSpec) -> Array:
 def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
     """Return the data set with the model's scales, by position."""
     data = DataSpec.of(dataset)
-    encoding = dict(dataset.encoding or {"label": None})
+    encoding = _new_encoding(dataset)
     if "columns" in encoding:
         scales = model.scales or [model.common_scale] * len(data.inputs)
         if scales == data.scales:
             return dataset
-        encoding["columns"] = [_with_scale(column, scale) for column, scale in zip(data.columns, scales, strict=True)]
+        numbers = [column for column in data.columns if column["kind"] == "number"]  # categories follow them
+        encoding["columns"] = [*map(_with_scale, numbers, scales), *data.columns[len(numbers) :]]
         dataset = arrays.map_inputs(dataset, lambda x: scale_of(scales).apply(_unscaled(x, data)).astype(np.float32))
         return dataset._replace(encoding=encoding)
     if data.scale != model.scale:
@@ -177,9 +196,8 @@ def _as_classes(dataset: Dataset, model: DataSpec) -> Dataset:
 
 def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
     data = DataSpec.of(dataset)
-    is_other = model.target and data.target and column_positions([model.target], [data.target]) != [0]
     are_numbers = data.label.get("kind") in ("number", "classes") and not any(isinstance(name, str) for name in data.class_names)
-    if model.label.get("kind") != "number" or is_other or not are_numbers:
+    if model.label.get("kind") != "number" or has_other_target(model, data) or not are_numbers:
         return dataset
     scale = scale_fields(model.label)
     if not data.classes and scale == scale_fields(data.label):
@@ -217,4 +235,4 @@ def _with_label(dataset: Dataset, label: dict[str, Any], convert: Callable[[Arra
         fields |= {"classes": 0, "target_unit": float(np.ldexp(label["deviation"], label.get("exponent", 0)))}
         note = "y: regression, scaled as in the checkpoint"
     others = filter(None, (re.sub(r"(^|; )y: .*", "", other) for other in dataset.notes))
-    return dataset._replace(**fields, encoding=(dataset.encoding or {}) | {"label": label}, notes=(*others, note))
+    return dataset._replace(**fields, encoding=_new_encoding(dataset) | {"label": label}, notes=(*others, note))

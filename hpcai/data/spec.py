@@ -390,17 +390,22 @@ def _compare_classes(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     return _Mismatch(f"{both}: it has not learned {_listed(_unmatched(actual, numbers))}", can_be_learned=True)
 
 
+def has_other_target(model: DataSpec, data: DataSpec) -> bool:
+    """Return whether the labels' names differ. A name such as y says nothing about a target."""
+    names = {_folded(model.target), _folded(data.target)}
+    return len(names - {"", *LABELS}) == 2
+
+
 def _compare_targets(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     if model.classes or data.classes or not model.shape:
         return None
     expected = label_columns(model.label)
     actual = label_columns(data.label)
-    if model.target and data.target:
+    if has_other_target(model, data):
         positions = column_positions([column["name"] for column in actual], [column["name"] for column in expected])
-        if positions != [*range(len(expected))]:
-            is_in_place = all(position in (-1, i) for i, position in enumerate(positions))
-            text = f"predicts {printable(model.target)}, but this run {printable(data.target)}; see --label-column"
-            return _Mismatch(text, can_be_learned=is_in_place)
+        is_in_place = all(position in (-1, i) for i, position in enumerate(positions))
+        text = f"predicts {printable(model.target)}, but this run {printable(data.target)}; see --label-column"
+        return _Mismatch(text, can_be_learned=is_in_place)
     for before, now in zip(map(scale_fields, expected), map(scale_fields, actual), strict=False):
         if before != now:
             text = f"predicts {_describe([before])}, but this run's targets count as {_describe([now])}"

@@ -2,6 +2,8 @@ import numpy as np
 import pytest
 
 from hpcai.data.fingerprint import as_checkpoint_read, changed, contents
+from hpcai.data.like import read_like
+from hpcai.data.spec import DataSpec
 from hpcai.data.sources import digits
 
 DIGITS = digits()
@@ -83,6 +85,6 @@ def test_classes_that_a_checkpoint_read_as_numbers_keep_its_order():
 
 
 def test_bytes_keep_the_scale_of_a_checkpoint():
-    read = as_checkpoint_read(DIGITS, {"inputs": {"scale": 2 / 255, "shift": DIGITS.shift}})
+    read = read_like(DIGITS, DataSpec.of(DIGITS._replace(scale=2 / 255)))
     assert read.scale == 2 / 255
-    assert read.notes[-1].endswith("from 0 to 255, as in the run that goes on")
+    assert read.notes[-1].endswith("from 0 to 255, as in the checkpoint")

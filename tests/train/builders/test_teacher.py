@@ -71,7 +71,7 @@ def test_teachers_that_cannot_teach_are_refused_before_anything_is_written(tmp_p
     for error, words, *flags in [
         (CheckpointError, "does not exist", "--teacher", tmp_path / "nothing"),
         (CheckpointError, r"data with shape \[8, 8\], but this run has shape \[1\]", "--teacher", teacher, "--data", *table),
-        (CheckpointError, "other columns, labels or scales", "--teacher", other, "--data", *table),
+        (CheckpointError, "the columns b, but this run has a", "--teacher", other, "--data", *table),
         (UsageError, "without --class-weights", "--teacher", teacher, "--class-weights", "balanced"),
         (UsageError, "score for each class", "--teacher", other, "--data", *table, "--task", "regression"),
     ]:
