@@ -5,6 +5,7 @@ Both classes work with any backend, also with Gloo under torchrun.
 
 from __future__ import annotations
 
+import copy
 import functools
 import socket
 from collections.abc import Callable, Iterator, Mapping
@@ -18,6 +19,7 @@ from torch.utils import data as torch_data
 from hpcai.comm import votes
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.layout import NodeLayout
+from hpcai.core import log
 from hpcai.core.arguments import require, whole
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array
@@ -25,6 +27,7 @@ from hpcai.data.loading import order
 from hpcai.data.loading.loader import MAX_BATCH, MAX_SEED, STATE_FORMAT, Loader
 from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.errors import DataError, UsageError
+from hpcai.torch import samplers
 
 T = TypeVar("T")
 
@@ -150,9 +153,20 @@ class _Shares:
     multiple: the samples that an epoch has from the position on are a multiple of this.
     """
 
-    def __init__(self, samples: int, batch: int, rank: int, size: int, shuffles: bool, multiple: int, seed: int):
-        self.samples, self.batch, self.rank, self.size, self.multiple = samples, batch, rank, size, multiple
-        self.seed, self.window, self.epoch, self.position, self.last_batch = seed, samples * shuffles, 0, 0, 0
+    def __init__(self, sampled: samplers.SamplerOrder, batch_size: int, drop_last: bool):
+        self.indices = sampled.indices
+        self.samples = len(sampled.indices)
+        self.rank = sampled.rank
+        self.size = sampled.size
+        self.batch = batch_size * sampled.size
+        self.multiple = self.batch if drop_last else sampled.multiple
+        self.seed = sampled.seed
+        self.window = self.samples if sampled.shuffles else 0
+        self.epoch = 0
+        self.position = 0
+        self.last_batch = 0
+        self.sampler: Any = None
+        """For programs that call `loader.batch_sampler.sampler.set_epoch`."""
         self.moves = 0
         """How often the position was set from outside a loop."""
 
@@ -171,12 +185,14 @@ class _Shares:
             order.permutation(self.samples, self.seed, self.epoch if self.window else None),
             self.totals(self.position),
         )
+        is_whole = isinstance(self.indices, range) and self.indices == range(self.samples)
         firsts = self.position + np.cumsum(totals) - totals
         for begin in range(0, len(totals), PERMUTED_AT_ONCE):
             part = slice(begin, begin + PERMUTED_AT_ONCE)
             starts, stops = (firsts[part] + totals[part] * end // self.size for end in (self.rank, self.rank + 1))
             for indices in np.split(permuted(order.ranges(starts, stops)), np.cumsum(stops - starts)[:-1]):
-                yield indices.tolist() or [0]  # no samples cannot be collated; this one is cut off again
+                numbers = indices.tolist() or [0]  # no samples cannot be collated; this one is cut off again
+                yield numbers if is_whole else [self.indices[number] for number in numbers]
 
     def set_epoch(self, epoch: int) -> None:
         require(epoch=(epoch, whole(0, order.MAX_EPOCH)))
@@ -207,12 +223,15 @@ class StatefulDataLoader(torch_data.DataLoader):
 
     With a DistributedSampler no sample is repeated as padding. The last batch of an epoch may be smaller, or take a few samples
     more so that no rank's batch is empty. As in PyTorch a new loop begins its epoch again, except after `load_state_dict`.
+    The state includes the `state_dict()` of a data set or sampler that has one. That part may differ between ranks.
 
     Args:
         dataset: a data set with indices, a result of `hpcai.data.loader`, or a LoaderDataset. A loader keeps its own batch, order
             and ranks, and always continues from its position.
         batch_size, shuffle, drop_last, collate_fn, options: as for a DataLoader.
-        sampler: a DistributedSampler, which gives its ranks, seed, shuffle, drop_last and epoch. The order is hpcai's.
+        sampler: a DistributedSampler, which gives its ranks, seed, shuffle, drop_last and epoch; a RandomSampler,
+            SubsetRandomSampler or SequentialSampler; or a list of indices. The option batch_sampler takes a BatchSampler of
+            these. They may be PyTorch's or torchdata's. A shuffled order is hpcai's.
     Raises: UsageError for other samplers and other iterable data sets, whose position hpcai cannot know.
     """
 
@@ -229,39 +248,57 @@ class StatefulDataLoader(torch_data.DataLoader):
     ):
         options.pop("snapshot_every_n_steps", None)  # the state costs nothing
         dataset = LoaderDataset(dataset) if isinstance(dataset, Loader) else dataset
+        batch_sampler = options.pop("batch_sampler", None)
+        self._stateful: dict[str, Any] = {}
         if isinstance(dataset, LoaderDataset):
             given = {"batch_size": batch_size not in (None, 1), "shuffle": shuffle, "sampler": sampler, "drop_last": drop_last}
             given["num_workers"] = options.get("num_workers")
+            given["batch_sampler"] = batch_sampler
             if name := next((name for name, value in given.items() if value), None):
                 raise UsageError(f"expected no {name} with a loader, which has its own; give hpcai.data.loader that argument")
             super().__init__(dataset, None, collate_fn=collate_fn or _unchanged, **options)
             self._order: Any = dataset.loader
             return
         if isinstance(dataset, torch_data.IterableDataset) or not hasattr(dataset, "__len__"):
-            raise UsageError(f"expected a data set with __len__ and indices, or hpcai.data.loader, got {type(dataset).__name__}")
-        if options.pop("batch_sampler", None) is not None or not options.get("in_order", True):
-            raise UsageError("expected no batch_sampler and no in_order=False, since the state is a position in hpcai's order")
+            name = type(dataset).__name__
+            raise UsageError(f"expected a data set with __len__ and indices, or hpcai.data.loader, got {name}; {samplers.ADVICE}")
+        if not options.get("in_order", True):
+            raise UsageError("expected no in_order=False, since the state is a position in hpcai's order")
+        if batch_sampler is not None:
+            if batch_size != 1 or shuffle or sampler is not None or drop_last:
+                raise UsageError("expected no batch_size, shuffle, sampler or drop_last with a batch_sampler, which has its own")
+            samplers.require_batch_sampler(batch_sampler)
+            sampler = batch_sampler.sampler
+            batch_size = batch_sampler.batch_size
+            drop_last = batch_sampler.drop_last
         require(batch_size=(batch_size, whole(1, MAX_BATCH)))
-        if sampler is None:
-            seed = int(torch.empty((), dtype=torch.int64).random_(generator=options.get("generator"))) if shuffle else 0
-            rank, size, multiple = 0, 1, 1
-        elif getattr(type(sampler), "__iter__", None) is torch_data.DistributedSampler.__iter__:
-            require(seed=(sampler.seed, whole(0, MAX_SEED)))
-            rank, size, shuffle, seed = sampler.rank, sampler.num_replicas, sampler.shuffle, int(sampler.seed)
-            multiple = size if sampler.drop_last else 1
+        self._is_divided = isinstance(sampler, torch_data.DistributedSampler)
+        if sampler is not None:
+            sampled = samplers.order_of(sampler)
+        elif shuffle:
+            sampled = samplers.shuffled(range(len(dataset)), options.get("generator"))
         else:
-            raise UsageError(f"sampler: expected none or a DistributedSampler, got {type(sampler).__name__}; give shuffle=True")
-        batch = int(batch_size or 1) * size
-        self._order = _Shares(len(dataset), batch, rank, size, bool(shuffle), batch if drop_last else multiple, seed)
+            sampled = samplers.SamplerOrder(range(len(dataset)))
+        if shuffle and not sampled.shuffles and not self._is_divided:
+            raise UsageError(f"expected shuffle=True or a sampler, got both; {type(sampler).__name__} does not shuffle")
+        self._order = _Shares(sampled, int(batch_size or 1), drop_last)
         super().__init__(dataset, batch_sampler=self._order, collate_fn=collate_fn, **options)
         self.__dict__.update(batch_size=batch_size, drop_last=drop_last, sampler=self.sampler if sampler is None else sampler)
-        self._is_divided, self._sampler_epoch, self._resumes = sampler is not None, 0, False
+        self._order.sampler = self.sampler
+        parts = {"dataset": dataset, "sampler": sampler, "batch_sampler": batch_sampler}
+        self._stateful = {name: part for name, part in parts.items() if samplers.has_own_state(part)}
+        self._sampler_epoch = 0
+        self._resumes = False
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override, unused-ignore]
         shares = self._order
         if not isinstance(shares, _Shares):
             yield from super().__iter__()
             return
+        if getattr(self.sampler, "next_yielded", None) is not None:  # set by load_state_dict of torchdata's sampler
+            if not self._resumes:
+                raise UsageError("expected load_state_dict on the loader, which keeps the position, got it only on its sampler")
+            vars(self.sampler)["next_yielded"] = None
         if (epoch := getattr(self.sampler, "epoch", 0)) != self._sampler_epoch:
             self._sampler_epoch = epoch
             shares.set_epoch(epoch)
@@ -297,13 +334,34 @@ class StatefulDataLoader(torch_data.DataLoader):
         self._order.set_epoch(epoch)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position after the latest batch, as a small JSON value."""
-        return dict(self._order.state())
+        """Return the position after the latest batch, as a small JSON value, with the states of data set and sampler if any.
+
+        Raises: UsageError for a data set with state in workers.
+        """
+        self._require_reachable_state()
+        return dict(self._order.state()) | {name: copy.deepcopy(part.state_dict()) for name, part in self._stateful.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue with the sample that was next when the state was taken. All ranks call this. Raises: UsageError, DataError."""
-        self._order.from_state(state)
+        position = state
+        if isinstance(state, Mapping):
+            if "dataset" in state:
+                self._require_reachable_state()
+            position = {name: value for name, value in state.items() if name not in self._stateful}
+        self._order.from_state(position)
+        for name, part in self._stateful.items():
+            if name in state:
+                part.load_state_dict(copy.deepcopy(state[name]))
+            elif self._order.rank == 0:
+                log.warn(f"the loader's state lacks the state_dict of {type(part).__name__}, which stays as it is")
         self._resumes = True
+
+    def _require_reachable_state(self) -> None:
+        if "dataset" in self._stateful and self.num_workers:
+            raise UsageError(
+                f"expected num_workers=0 with {type(self.dataset).__name__}, whose state_dict differs in each worker, "
+                f"got {self.num_workers}; {samplers.ADVICE}"
+            )
 
 
 def _unchanged(batch: T) -> T:

@@ -103,8 +103,8 @@ def test_an_iterable_data_set_gives_tensors(tmp_path):
 
 
 def test_orders_that_hpcai_cannot_know_are_refused():
-    with pytest.raises(UsageError, match="expected none or a DistributedSampler, got RandomSampler"):
-        data.StatefulDataLoader(Pairs(5), sampler=torch.utils.data.RandomSampler(Pairs(5)))
+    with pytest.raises(UsageError, match="got RandomSampler with replacement"):
+        data.StatefulDataLoader(Pairs(5), sampler=torch.utils.data.RandomSampler(Pairs(5), True))
     with pytest.raises(DataError, match="expected the state's 5 samples, got 6"):
         loaders(6, 1, 2)[0].load_state_dict(loaders(5, 1, 2)[0].state_dict())
 
@@ -212,7 +212,7 @@ def test_data_sets_options_and_states_without_a_position_are_refused():
     with pytest.raises(UsageError, match=r"expected a data set with __len__ and indices, .* got list_iterator"):
         data.StatefulDataLoader(iter([1]))
     for options in ({"batch_sampler": [[0]]}, {"in_order": False}):
-        with pytest.raises(UsageError, match="expected no batch_sampler and no in_order=False"):
+        with pytest.raises(UsageError, match=next(iter(options))):
             data.StatefulDataLoader(Pairs(5), **options)
     loader = data.StatefulDataLoader(Pairs(5))
     for state in (None, {"_num_yielded": 3}, loader.state_dict() | {"other": 1}):
