@@ -6,6 +6,7 @@ A language model reads bytes, or the tokens of the tokenizer.json in its run's f
 from __future__ import annotations
 
 import json
+import re
 import threading
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -32,6 +33,13 @@ PIECE_BYTES = 1 << 20
 """Text is tokenized in pieces of at least this length. A piece ends after a line, or before a blank if the line continues for as
 long again. A tokenizer needs about 90 bytes of memory for each byte of a piece.
 """
+
+HEAD_BYTES = 4096
+"""So many bytes of a file show whether it is JSON."""
+
+JSON_AS_TEXT = "holds JSON, whose keys, quotes and escapes are read as text"
+
+_JSON_START = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"[^"\n]*"\s*:')
 
 
 class Detokenizer(Protocol):
@@ -208,9 +216,18 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
             f"{max(10 * (context + 1), 3 * context):,} at least: take a longer text or a smaller --context"
         )
     no_labels, token_bytes = np.zeros(0, np.int64), 1.0 if known is BYTES else (len(text) - cut) / len(test)
-    return Dataset(
+    dataset = Dataset(
         path.stem, train, no_labels, test, no_labels, (context,), known.size, context=context, bytes_a_token=token_bytes
     )
+    if is_json(text[:HEAD_BYTES].tobytes()):
+        advice = "`hpcai data shard --tokenizer` makes token files of the texts in JSON lines, and chat:PATH reads conversations"
+        return dataset._replace(warnings=(f"{path} {JSON_AS_TEXT}; {advice}",))
+    return dataset
+
+
+def is_json(head: bytes) -> bool:
+    """Return whether a file begins as JSON lines or a JSON list of objects does."""
+    return bool(_JSON_START.match(head))
 
 
 def first_test_byte(text: Array, tokens: Tokens) -> int:

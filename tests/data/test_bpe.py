@@ -100,8 +100,7 @@ def test_parts_that_are_cut_at_any_byte_have_each_word_once(piece_bytes, tmp_pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks, min_frequency", [(1, 1), (2, 2), (3, 1), (4, 3), (7, 1)])
-def test_merges_equal_those_of_counting_anew(ranks, min_frequency, tmp_path, monkeypatch):
-    monkeypatch.setattr(bpe, "MEETING_S", 0)
+def test_merges_equal_those_of_counting_anew(ranks, min_frequency, tmp_path):
     for length in (1, 5, 1500):
         (tmp_path / "a.txt").write_text(text := random_text(ranks, length), newline="")
         model = train(ranks, tmp_path / "t.json", tmp_path / "a.txt", "--vocab-size=400", f"--min-frequency={min_frequency}")

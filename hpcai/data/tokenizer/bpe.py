@@ -1,4 +1,4 @@
-"""Train a byte-level BPE tokenizer on text files, and write it as a tokenizer.json.
+"""Train a byte-level BPE tokenizer on text files or on a column of texts, and write it as a tokenizer.json.
 
 Each rank counts the words of its part of the text. Rank 0 learns the merges from the sum of the counts. Vocabulary and merges
 equal those of Hugging Face's BpeTrainer with the ByteLevel pre-tokenizer, on any number of ranks.
@@ -9,27 +9,25 @@ from __future__ import annotations
 import argparse
 import json
 import re
-import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
-from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import local_path, require_file, whole_number
 from hpcai.core.files import replacing
 from hpcai.core.memory import available
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array
+from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.text import FILE
-from hpcai.data.tokenizer import words
+from hpcai.data.tokenizer import corpus, words
 from hpcai.errors import DataError, UsageError
-
-T = TypeVar("T")
 
 MAX_VOCABULARY = 1 << 24
 
@@ -39,8 +37,7 @@ MAX_WORD_BYTES = 1 << 29
 COUNTING_COST, MERGING_COST = 24, 100
 """The bytes of memory that a byte of the distinct words may take: on each rank, and on rank 0 during the merges."""
 
-MEETING_S = 1.0
-"""Ranks meet at this interval, so that an error ends all ranks soon, and a rank without work does not run into the timeout."""
+COUNTING = "counting the words"
 
 _PRINTABLE = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
 _BYTES = _PRINTABLE + sorted({*range(256)} - {*_PRINTABLE})
@@ -51,7 +48,14 @@ ALPHABET = [*map(chr, _PRINTABLE), *map(chr, range(256, 512 - len(_PRINTABLE)))]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of the command."""
     add = parser.add_argument
-    add("texts", nargs="+", type=local_path, metavar="TEXT", help="files in UTF-8, also gz, bz2, xz or zip; or folders of them")
+    add(
+        "texts",
+        nargs="+",
+        type=local_path,
+        metavar="TEXT",
+        help="files in UTF-8, also gz, bz2, xz or zip; folders of them; or a source with texts, as for shard",
+    )
+    add("--columns", metavar="NAME", help="a source's column of texts (default: its only one)")
     add("--output", type=local_path, default=FILE, metavar="FILE", help="the file to write (default: %(default)s)")
     add(
         "--vocab-size",
@@ -74,22 +78,23 @@ def run(arguments: argparse.Namespace, comm: Communicator) -> None:
     """Train the tokenizer and write its file. Collective. Raises: UsageError, DataError, OSError, on all ranks."""
     output, special = Path(arguments.output), arguments.special_token
     _check_special_tokens(special, arguments.vocab_size)
-    sizes = comm.on_root(lambda: _checked_listing(arguments.texts, output))
-    counts = count_words(comm, sizes)
-    total, distinct = counts.total(), len(counts)
-    steps = _learn(counts, arguments.vocab_size - 256 - len(special), arguments.min_frequency) if comm.rank == 0 else iter(())
-    merges = [pair for step in _complete(comm, steps) for pair in step.tolist()]
+    ranks = CommunicatorRanks(comm)
+    texts = ranks.on_root(lambda: _checked_listing(arguments, output), "listing the files")
+    counts, file_count = count_words(ranks, texts)
+    total = counts.total()
+    distinct = len(counts)
 
-    def write() -> None:
+    def learn_and_write() -> None:
+        merges = _learn(counts, arguments.vocab_size - 256 - len(special), arguments.min_frequency)
         output.parent.mkdir(parents=True, exist_ok=True)
         with replacing(output) as temporary:
             temporary.write_text(json.dumps(_document(merges, special), ensure_ascii=False), encoding="utf-8")
         size = len(special) + 256 + len(merges)
-        print(f"{output}: {size:,} tokens from {counted(total, 'word')} ({distinct:,} distinct) in {counted(len(sizes), 'file')}")
+        print(f"{output}: {size:,} tokens from {counted(total, 'word')} ({distinct:,} distinct) in {counted(file_count, 'file')}")
         if size < arguments.vocab_size:
             print(f"the text has too few frequent pairs for --vocab-size {arguments.vocab_size}")
 
-    comm.on_root(write)
+    ranks.on_root(learn_and_write, "learning the merges")
 
 
 def _check_special_tokens(special: Sequence[str], vocab_size: int) -> None:
@@ -103,21 +108,19 @@ def _check_special_tokens(special: Sequence[str], vocab_size: int) -> None:
         raise UsageError(f"--vocab-size: expected at least {256 + len(special)} for bytes and special tokens, got {vocab_size}")
 
 
-def _checked_listing(texts: Sequence[str], output: Path) -> list[tuple[Path, int]]:
+def _checked_listing(arguments: argparse.Namespace, output: Path) -> corpus.Corpus:
     require_file(output)
     if output.exists() and not output.is_file():
         raise UsageError(f"--output: expected a regular file, got {output}")
-    sizes = words.listing(texts)
-    if output.exists() and any(output.samefile(path) for path, _ in sizes):
-        raise UsageError(f"--output: expected a file that is not among the texts, got {output}; give another path")
-    return sizes
+    return corpus.listing(arguments.texts, arguments.columns, output)
 
 
-def count_words(comm: Communicator, sizes: Sequence[tuple[Path, int]]) -> Counter[str]:
-    """Return the count of each word of the files on rank 0, and no counts on the other ranks. Collective.
+def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter[str], int]:
+    """Return the count of each word on rank 0, or no counts on the other ranks, and the number of files. Collective.
 
     Raises: DataError on all ranks, also if the distinct words do not fit into memory.
     """
+    comm = ranks.comm
     limit = min(MAX_WORD_BYTES, available() // max(MERGING_COST, COUNTING_COST * comm.split_by_node().size))
     counts, known, nbytes = Counter[str](), 0, 0
 
@@ -128,28 +131,48 @@ def count_words(comm: Communicator, sizes: Sequence[tuple[Path, int]]) -> Counte
         if nbytes > limit:
             raise DataError(f"expected at most {limit:,} bytes of distinct words, got more; train on a part of the text")
 
-    def count_own_part() -> Iterator[None]:
-        for text in words.texts(sizes, comm.chunk(sum(size for _, size in sizes))):
+    def count(cells: list[str]) -> None:
+        for text in words.joined(cells):
             counts.update(words.split(text))
+            del counts[""]
             check_size()
-            yield
 
-    _complete(comm, count_own_part())
+    def count_text_files() -> None:
+        for text in words.texts(texts.text_files, comm.chunk(sum(size for _, size in texts.text_files))):
+            count([text])
+
+    def add(text: Array, numbers: Array) -> None:
+        counts.update(dict(zip(text.tobytes().decode().split("\0")[:-1], numbers.tolist(), strict=True)))
+        check_size()
+
+    file_count = len(texts.text_files)
+    if texts.sources:
+        file_count += corpus.read_sources(texts, ranks, count)
+    ranks.on_all(count_text_files, COUNTING)
     for distance in (1 << level for level in range((comm.size - 1).bit_length())):  # a binomial tree
+        received = _as_arrays(Counter())
         if comm.rank % (2 * distance) == distance:
-            text, numbers = _as_arrays(counts)
-            for array in (np.array([len(text), len(numbers)]), text, *np.array_split(numbers, 8)):  # 2**30 bytes at most each
-                comm.isend(array, comm.rank - distance).wait()
+            _send(comm, *_as_arrays(counts), comm.rank - distance)
             counts.clear()
             known = 0
-        elif comm.rank % (2 * distance) == 0 and (source := comm.rank + distance) < comm.size:
-            length, distinct = comm.recv(np.empty(2, np.int64), source)
-            text, numbers = np.empty(length, np.uint8), np.empty(distinct, np.int64)
-            for array in (text, *np.array_split(numbers, 8)):
-                comm.recv(array, source)
-            counts.update(dict(zip(text.tobytes().decode().split("\0")[:-1], numbers.tolist(), strict=True)))
-        comm.on_all(check_size)
-    return counts
+        elif comm.rank % (2 * distance) == 0 and comm.rank + distance < comm.size:
+            received = _receive(comm, comm.rank + distance)
+        ranks.on_all(partial(add, *received), COUNTING)
+    return counts, file_count
+
+
+def _send(comm: Communicator, text: Array, numbers: Array, destination: int) -> None:
+    for array in (np.array([len(text), len(numbers)]), text, *np.array_split(numbers, 8)):  # 2**30 bytes at most each
+        comm.isend(array, destination).wait()
+
+
+def _receive(comm: Communicator, source: int) -> tuple[Array, Array]:
+    length, distinct = comm.recv(np.empty(2, np.int64), source)
+    text = np.empty(length, np.uint8)
+    numbers = np.empty(distinct, np.int64)
+    for array in (text, *np.array_split(numbers, 8)):
+        comm.recv(array, source)
+    return text, numbers
 
 
 def _as_arrays(counts: Counter[str]) -> tuple[Array, Array]:
@@ -157,8 +180,8 @@ def _as_arrays(counts: Counter[str]) -> tuple[Array, Array]:
     return np.frombuffer("\0".join([*counts, ""]).encode(), np.uint8), np.fromiter(counts.values(), np.int64, len(counts))
 
 
-def _learn(counts: Counter[str], most: int, min_frequency: int) -> Iterator[Array]:
-    """Yield the merges, some at a time, and empty `counts`. Raises: DataError if there is no word."""
+def _learn(counts: Counter[str], most: int, min_frequency: int) -> list[list[int]]:
+    """Return the merges, and empty `counts`. Raises: DataError if there is no word."""
     if not counts:
         raise DataError("expected text, got only empty files or folders")
     from hpcai.data.tokenizer import merges  # only rank 0 needs Numba
@@ -167,24 +190,7 @@ def _learn(counts: Counter[str], most: int, min_frequency: int) -> Iterator[Arra
     counts.clear()
     tokens = np.argsort(_BYTES).astype(np.int32)
     tokens[0] = merges.NONE
-    yield from merges.learn(tokens[text], numbers, most, min_frequency)
-
-
-def _complete(comm: Communicator, steps: Iterator[T]) -> list[T]:
-    """Return this rank's results of `steps`, once all ranks have made their steps. An error is raised on all ranks."""
-    results = list[T]()
-
-    def work_until_meeting() -> bool:
-        meeting = time.monotonic() + MEETING_S
-        for result in steps:
-            results.append(result)
-            if time.monotonic() >= meeting:
-                return False
-        return True
-
-    while not votes.all_true(comm, comm.on_all(work_until_meeting)):
-        pass
-    return results
+    return [pair for step in merges.learn(tokens[text], numbers, most, min_frequency) for pair in step.tolist()]
 
 
 def _document(merges: Sequence[Sequence[int]], special: Sequence[str]) -> dict[str, Any]:

@@ -26,9 +26,10 @@ _CUT = re.compile(rb"(?<=\n)|(?= [^\s\xc2\xe1-\xe3])")
 white space beyond ASCII.
 """
 
-_UNKNOWN, _LETTER, _NUMBER, _SPACE, _OTHER = range(5)
+_UNKNOWN, _LETTER, _NUMBER, _OTHER, _SPACE, _END = range(6)
 _KINDS = np.zeros(0x110000, np.uint8)
 """The kind of each character that has occurred."""
+_KINDS[0] = _END
 
 
 def listing(paths: Sequence[str | Path]) -> list[tuple[Path, int]]:
@@ -125,10 +126,24 @@ def _decoded(path: Path, raw: bytes, start: int) -> str:
     )
 
 
+def joined(cells: Sequence[str]) -> Iterator[str]:
+    """Yield texts in pieces of about PIECE_BYTES, with null characters between them, since `split` is slow on short texts."""
+    start = 0
+    length = 0
+    for stop, cell in enumerate(cells, 1):
+        length += len(cell)
+        if length >= PIECE_BYTES or stop == len(cells):
+            yield "\0".join(cells[start:stop])
+            start = stop
+            length = 0
+
+
 def split(text: str) -> list[str]:
-    r"""Return the words of a text without null characters: in each line, the matches of GPT-2's pattern
+    r"""Return the words of a text: in each line, the matches of GPT-2's pattern
 
         's|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+
+
+    A null character separates texts, and gives empty words.
 
     >>> split("We'll pay  42€!\n ok")
     ['We', "'ll", ' pay', ' ', ' 42', '€!', '\n', ' ok']
@@ -140,7 +155,7 @@ def split(text: str) -> list[str]:
     begins = np.zeros(len(points) + 3, bool)  # with room for the end of a contraction
     begins[0] = True
     begins[1:-3] = (kinds[1:] != kinds[:-1]) | (points[:-1] == ord("\n"))
-    last_spaces = np.flatnonzero((kinds[:-1] == _SPACE) & (kinds[1:] != _SPACE) & (points[:-1] != ord("\n")))
+    last_spaces = np.flatnonzero((kinds[:-1] == _SPACE) & (kinds[1:] < _SPACE) & (points[:-1] != ord("\n")))
     begins[last_spaces] = True
     begins[last_spaces[points[last_spaces] == ord(" ")] + 1] = False
     apostrophes = np.flatnonzero(begins[:-3] & (points == ord("'")))

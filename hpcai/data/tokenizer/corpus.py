@@ -1,0 +1,107 @@
+"""Tells text files from data sets with a column of texts, such as JSON lines, and reads the latter through the loader."""
+
+from __future__ import annotations
+
+import glob
+import operator
+import os
+import warnings
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hpcai.core import log
+from hpcai.core.text import name_list
+from hpcai.data import files, text
+from hpcai.data.loading.ranks import LoaderRanks
+from hpcai.data.tokenizer import words
+from hpcai.errors import UsageError
+
+BINARY_SUFFIXES = {".parquet", ".pq", ".arrow", ".arrows", ".feather", ".ipc", ".tar", ".tgz", ".mds"}
+JSON_LINES_SUFFIXES = {".jsonl", ".ndjson"}
+COMPRESSED_SUFFIXES = {".gz", ".bz2", ".zst", ".zstd", ".lz4", ".br"}
+
+
+class Corpus(NamedTuple):
+    """text_files: with their sizes. sources: the places that the loader reads. column: theirs, if the user has named one."""
+
+    text_files: list[tuple[Path, int]]
+    sources: list[str]
+    column: str | None
+
+
+def listing(places: Sequence[str], column: str | None, output: Path) -> Corpus:
+    """Return what these places hold, and warn of JSON among the text files. Raises: UsageError, DataError, OSError."""
+    corpus = Corpus([], [], column)
+    for place in places:
+        is_path = os.path.exists(place) or not ("://" in place or "{" in place or glob.has_magic(place))
+        sizes = words.listing([place]) if is_path else []
+        if output.exists() and any(output.samefile(path) for path, _ in sizes):
+            raise UsageError(f"--output: expected a file that is not among the texts, got {output}; give another path")
+        if not is_path or _is_data_set(sizes, column):
+            corpus.sources.append(place)
+        else:
+            corpus.text_files.extend(sizes)
+    if column and not corpus.sources:
+        raise UsageError("--columns: expected files with columns, such as JSON lines or Parquet, got text files; leave it out")
+    if path := _first_json(corpus.text_files):
+        log.warn(f"{path} {text.JSON_AS_TEXT}; to learn its texts, give it by itself as JSON lines, named *.jsonl")
+    return corpus
+
+
+def _suffix(path: Path) -> str:
+    """Return the suffix that names a file's format."""
+    suffix = path.suffix.lower()
+    return Path(path.stem).suffix.lower() if suffix in COMPRESSED_SUFFIXES else suffix
+
+
+def _is_data_set(sizes: Sequence[tuple[Path, int]], column: str | None) -> bool:
+    """Return whether the loader reads these files. A little JSON among texts, as in a folder of source code, is text too."""
+    if any(_suffix(path) in BINARY_SUFFIXES for path, _ in sizes):
+        return True
+    json_bytes = sum(size for path, size in sizes if _is_json_lines(path))
+    all_bytes = sum(size for path, size in sizes if path.stem.upper() not in ("README", "LICENSE"))
+    return json_bytes > (0 if column else all_bytes / 2)
+
+
+def _is_json_lines(path: Path) -> bool:
+    if _suffix(path) != ".json":
+        return _suffix(path) in JSON_LINES_SUFFIXES
+    return path.suffix.lower() in COMPRESSED_SUFFIXES or _head(path).startswith(b'{"')
+
+
+def _first_json(sizes: Sequence[tuple[Path, int]]) -> Path | None:
+    """Return a file with JSON. Of those with other names only the largest is read, to spare the file system."""
+    suspects = [path for path, _ in sizes if "json" in path.name.lower()]
+    if sizes:
+        suspects.append(max(sizes, key=operator.itemgetter(1))[0])
+    return next((path for path in suspects if text.is_json(_head(path))), None)
+
+
+def _head(path: Path) -> bytes:
+    with files.opened(path) as content:
+        return content.read(text.HEAD_BYTES)
+
+
+def read_sources(corpus: Corpus, ranks: LoaderRanks, use: Callable[[list[str]], None]) -> int:
+    """Call `use` with this rank's texts of the sources, some at a time, and return the number of their files. Collective."""
+    from hpcai.data.loading.columns import cells_of  # here, since text files need none of these modules
+    from hpcai.data.loading.loader import loader
+    from hpcai.data.loading.survey import survey
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", UserWarning)  # they are printed below, as a command's warnings
+        index = loader(corpus.sources, 1, ranks, columns=corpus.column, split="all", shuffle=False, cache=False).feed.index
+    for warning in index.warnings if ranks.rank == 0 else ():
+        log.warn(warning)
+    columns = [column for column in index.columns if column.kind == "text" and column.name != "__key__"]
+    if len(columns) != 1:
+        names = name_list([column.name for column in columns]) or "none"
+        raise UsageError(f"{index.name}: expected one column of text, got {names}; name it with --columns")
+
+    def use_rows(rows: Any, *_: Any) -> bool:
+        use([cell for cell in cells_of(columns[0], rows[columns[0].name]) if cell])
+        return True
+
+    list(survey(index, ranks, use_rows, operator.or_, False))
+    return len(index.shards)

@@ -1,0 +1,84 @@
+"""A tokenizer learns the texts of a data set, and JSON is never taken for text silently."""
+
+import gzip
+import io
+import json
+import tarfile
+from collections import Counter
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from hpcai.comm import threads
+from hpcai.core import log
+from hpcai.data import text
+from hpcai.data.loading.ranks import CommunicatorRanks
+from hpcai.data.tokenizer import bpe, corpus, words
+from hpcai.errors import UsageError
+
+TEXTS = ['слово "в" кавычках  ', "'s two\nlines ", "", "it'", "s 12", "34"] * 5
+WORDS = Counter(word for cell in TEXTS for word in words.split(cell))
+ROWS = [{"id": number, "body": cell} for number, cell in enumerate([*TEXTS, None])]
+LINES = "".join(json.dumps(row) + "\n" for row in ROWS)
+
+
+def write_arrow(path):
+    table = pa.Table.from_pylist(ROWS)
+    with pa.ipc.new_stream(path, table.schema) as writer:
+        writer.write_table(table)
+
+
+def write_tar(path):
+    with tarfile.open(path, "w") as archive:
+        for number, cell in enumerate(TEXTS):
+            member = tarfile.TarInfo(f"{number}.txt")
+            member.size = len(cell.encode())
+            archive.addfile(member, io.BytesIO(cell.encode()))
+
+
+WRITERS = {
+    "a.jsonl": lambda path: path.write_text(LINES),
+    "a.json": lambda path: path.write_text(LINES),
+    "a.json.gz": lambda path: path.write_bytes(gzip.compress(LINES.encode())),
+    "a.parquet": lambda path: pq.write_table(pa.Table.from_pylist(ROWS), path, 4),
+    "a.arrow": write_arrow,
+    "a.tar": write_tar,
+}
+
+
+def counted(*places, column=None):
+    texts = corpus.listing([str(place) for place in places], column, places[0].with_name("absent"))
+    return threads.run(2, lambda comm: bpe.count_words(CommunicatorRanks(comm), texts)[0])[0]
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_the_words_of_a_data_set_are_those_of_its_texts(name, tmp_path):
+    WRITERS[name](tmp_path / name)
+    (tmp_path / "README.md").write_text("about " * 1000)
+    for place in (tmp_path, tmp_path / name, tmp_path / "a.*"):
+        assert counted(place) == WORDS
+
+
+def test_one_of_several_columns_is_named_and_text_files_count_too(tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"url": "x", "body": "one two"}\n')
+    (tmp_path / "b.txt").write_text("one")
+    with pytest.raises(UsageError, match=r"one column of text, got .*url.*--columns"):
+        counted(tmp_path / "a.jsonl")
+    assert counted(tmp_path / "a.jsonl", tmp_path / "b.txt", column="body") == {"one": 2, " two": 1}
+    with pytest.raises(UsageError, match="got text files"):
+        counted(tmp_path / "b.txt", column="body")
+
+
+@pytest.mark.parametrize(
+    "contents", [{"a.txt": LINES}, {"a.json": json.dumps(ROWS, indent=1)}, {"a.jsonl": LINES, "b.py": "pass\n" * 1000}]
+)
+def test_json_that_is_read_as_text_is_named(contents, tmp_path, monkeypatch):
+    lines = []
+    monkeypatch.setattr(log, "warn", lines.append)
+    for name, content in contents.items():
+        (tmp_path / name).write_text(content)
+    assert counted(tmp_path)["body"] == len(ROWS)
+    path = tmp_path / min(contents)
+    assert f"{path} holds JSON" in lines[0]
+    assert f"{path} holds JSON" in text.load(path, 8).warnings[0]
