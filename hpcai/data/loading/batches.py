@@ -18,7 +18,7 @@ from hpcai.data.loading import media
 from hpcai.data.loading.columns import MEDIA, BrokenCell, Rows
 from hpcai.data.loading.feed import Share
 from hpcai.data.loading.index import Broken, SourceIndex
-from hpcai.data.loading.reading import INTACT, read_blocks
+from hpcai.data.loading.reading import INTACT, count_of, read_block
 
 SAMPLE_RATE = "sample_rate"
 
@@ -95,9 +95,9 @@ class Decoder:
         if not self.is_slow and all(column.kind not in ("list", "object") for column in index.columns):
             return None
         for block in range(0, len(index.rows), 1 + len(index.rows) // EXAMPLE_BLOCKS):
-            rows = read_blocks(index, [block])[0]
-            for start in range(0, index.rows[block], EXAMPLE_SAMPLES):
-                chosen = np.arange(start, min(start + EXAMPLE_SAMPLES, index.rows[block]))
+            rows, _ = next(read_block(index, block))
+            for start in range(0, count_of(rows), EXAMPLE_SAMPLES):
+                chosen = np.arange(start, min(start + EXAMPLE_SAMPLES, count_of(rows)))
                 example = self._decode(Share(forms.taken(rows, chosen), index.starts[block] + chosen, 0), 0, 0)
                 if len(example.ids):
                     return example

@@ -5,11 +5,11 @@ from __future__ import annotations
 import operator
 import os
 import re
+import threading
 import warnings
+import weakref
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from typing import Any
-
-import numpy as np
 
 from hpcai.comm import job, sameness
 from hpcai.comm.communicator import Communicator
@@ -33,6 +33,12 @@ STATE_FORMAT = 1
 MAX_BATCH, MAX_CONTEXT, MAX_WORKERS = 2**31 - 1, 1 << 24, 256
 MAX_SEED = 2**64 - 1
 MIN_MEMORY = 1 << 16
+MIN_DEFAULT_MEMORY = 32 << 20
+"""What a loader gets if others use all of the default limit."""
+
+_defaults: weakref.WeakKeyDictionary[Loader, int] = weakref.WeakKeyDictionary()
+"""The living loaders that share the default limit, each with the default at its start."""
+_defaults_lock = threading.Lock()
 
 _SIZE = re.compile(r"\s*(\d{1,15}(?:\.\d+)?)\s*(?:([kmgt])(i?))?b?\s*", re.IGNORECASE)
 
@@ -73,7 +79,8 @@ def loader(
             samples together on any machine. False keeps the order of the files.
         transform: transforms of hpcai.data.transforms or functions f(sample, rng), one or a list.
         drop_last: whether to leave out the last batch of an epoch if it is smaller.
-        memory: the bytes that each rank may use, as a number or as "2GB"; by default its share of half of its node's free memory.
+        memory: the bytes that each rank may use, as a number or as "2GB"; by default its share of half of its node's free memory,
+            less what its other loaders use of that.
         cache: whether to keep all samples if they fit into the memory of all ranks together.
         workers: the threads of each rank that decode and transform ahead; with 0 the caller does.
         skip_broken: whether to leave out broken files and samples with a warning, in place of an error.
@@ -132,16 +139,29 @@ def loader(
         bool(skip_broken),
         _names(ignore or None) or (),
     )
-    feed = Feed(indexing.build(listing.places_of(source), options, Storage(timeout), ranks), ranks, limit, cache)
+    index = indexing.build(listing.places_of(source), options, Storage(timeout), ranks)
+    feed = Feed(index, ranks, _unclaimed(limit, ranks) if memory is None else limit, cache)
     window = feed.default_window() if shuffle is True else min(int(shuffle), feed.index.samples)
-    feed.require_window(window, f"shuffle={shuffle}")
     if drop_last and batch > feed.index.samples:
         raise UsageError(f"with drop_last expected a batch of at most the {counted(feed.index.samples, 'sample')}, got {batch:,}")
     ranks.on_all(lambda: media.require_for(feed.index.columns))
     decoder = Decoder(feed.index, _steps(transform))
     for warning in feed.index.warnings if ranks.rank == 0 else ():
         warnings.warn(warning, stacklevel=2)
-    return Loader(feed, decoder, int(batch), int(seed), window, bool(drop_last), int(workers))
+    result = Loader(feed, decoder, int(batch), int(seed), window, bool(drop_last), int(workers))
+    if memory is None:
+        with _defaults_lock:
+            _defaults[result] = limit
+    return result
+
+
+def _unclaimed(default: int, ranks: LoaderRanks) -> int:
+    """Return the part of the default limit that this process's other loaders leave. Collective."""
+    with _defaults_lock:
+        others = dict(_defaults)
+    whole_limit = max([default, *others.values()])  # their samples have lowered the free memory since
+    left = whole_limit - sum(other.feed.needed_bytes(other.window) for other in others)
+    return ranks.allreduce_object(min(default, max(left, MIN_DEFAULT_MEMORY)), min)
 
 
 def memory_limit(memory: int | str | None, ranks: LoaderRanks) -> int:
@@ -220,7 +240,6 @@ class Loader:
         self._batches: Generator[Decoded] | None = None
         self._broken_samples: dict[int, Broken] = {}
         self._reported, self._gave_last = len(feed.index.broken), False
-        self._no_samples: dict[str, Array] = {}
 
     @property
     def samples(self) -> int:
@@ -307,10 +326,6 @@ class Loader:
         if not self._remaining():
             self._gave_last = True
             self._report_broken()
-        if not len(decoded.ids):  # no sample shows the shapes of images and lists
-            return {**self._no_samples} or decoded.values
-        if not self._no_samples:
-            self._no_samples = {name: np.asarray(values)[:0].copy() for name, values in decoded.values.items()}
         return decoded.values
 
     def _own_share(self, total: int) -> tuple[int, int]:
@@ -349,7 +364,8 @@ class Loader:
     def state(self) -> dict[str, Any]:
         """Return the position after the latest batch, as a small JSON value that is the same on all ranks. Not collective."""
         place = {"seed": self.seed, "epoch": self.epoch, "position": self.position, "window": self.window}
-        return {"format": STATE_FORMAT} | place | {"samples": self.samples, "files": self.feed.index.fingerprint}
+        files = {"samples": self.samples, "files": self.feed.index.fingerprint, "digest": self.feed.index.digest}
+        return {"format": STATE_FORMAT} | place | files
 
     def from_state(self, state: Mapping[str, Any]) -> Loader:
         """Continue with the sample that was next when `state` was taken, and return this loader. Collective.
@@ -370,12 +386,8 @@ class Loader:
         self._move(position["epoch"], position["position"])
 
     def rebind(self, comm: Communicator) -> None:
-        """Share the remaining batches among other ranks, which read the samples again. Not collective.
-
-        Raises: DataError if they cannot hold the samples that are shuffled together.
-        """
-        feed = Feed(self.feed.index, CommunicatorRanks(comm), self.feed.memory, self.feed.caches)
-        feed.require_window(self.window, "the loader's order")
+        """Share the remaining batches among other ranks, which read the samples again. Not collective."""
+        feed = self.feed.replace(self.feed.index, CommunicatorRanks(comm))
         feed.broken = self.feed.broken
         self._close()
         self.feed = feed
@@ -383,7 +395,7 @@ class Loader:
     def position_in(self, state: Any) -> dict[str, int]:
         """Return seed, epoch, position and window of a state. Not collective. Raises: as `from_state`."""
         own = self.state()
-        if not isinstance(state, Mapping) or state.get("format") != STATE_FORMAT or not state.keys() >= own.keys():
+        if not isinstance(state, Mapping) or state.get("format") != STATE_FORMAT or not state.keys() >= own.keys() - {"digest"}:
             raise UsageError(f"expected the result of Loader.state(), of format {STATE_FORMAT}, got {short_repr(state)}")
         require(samples=(state["samples"], whole(0)))
         if (state["samples"], state["files"]) != (own["samples"], own["files"]):
@@ -392,7 +404,11 @@ class Loader:
                 f"{self.feed.index.name}: expected the files of the state, with {then}, got {counted(self.samples, 'sample')}; "
                 "restore the files, or begin a new epoch with set_epoch"
             )
+        if state.get("digest", own["digest"]) != own["digest"]:  # older states have none
+            raise DataError(
+                f"{self.feed.index.name}: expected the files of the state, got other content under the same names; "
+                "restore the files, or begin a new epoch with set_epoch"
+            )
         limits = {"seed": MAX_SEED, "epoch": MAX_EPOCH, "position": self.samples, "window": self.samples}
         require(**{f"the state's {name}": (state[name], whole(0, most)) for name, most in limits.items()})
-        self.feed.require_window(state["window"], "the state's order")
         return {name: int(state[name]) for name in limits}

@@ -6,6 +6,7 @@ memory. A window as long as the data is a shuffle of the whole set.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable
 from typing import NamedTuple
@@ -96,21 +97,70 @@ def permutation(n: int, seed: int, stream: int | None) -> Callable[[Array], Arra
         return lambda positions: positions
     if n <= TABLE_LIMIT:
         return shuffled(n, seed, stream).take
+    return functools.partial(_feistel, _round_tables(n, seed, stream), n)
+
+
+def between(n: int, seed: int, stream: int | None, start: int, stop: int) -> Callable[[Array], Array]:
+    """Return the function that tells for each sample whether `permutation` puts it at a position from start to stop."""
+    if stream is not None and n <= TABLE_LIMIT:
+        is_between = np.zeros(n, np.bool_)
+        is_between[shuffled(n, seed, stream)[start:stop]] = True
+        return is_between.take
+    tables = None if stream is None else _round_tables(n, seed, stream)
+
+    def test(samples: Array) -> Array:
+        positions = samples if tables is None else _inverse_feistel(tables, n, samples)
+        return (start <= positions) & (positions < stop)
+
+    return test
+
+
+def _round_tables(n: int, seed: int, stream: int) -> Array:
     base = math.isqrt(n - 1) + 1
-    tables = random.generator(seed, stream).integers(base, size=(ROUNDS, base))
+    return random.generator(seed, stream).integers(base, size=(ROUNDS, base))
 
-    def permuted(positions: Array) -> Array:
-        high, low = np.divmod(positions, base)
-        for table in tables:
-            high += table.take(low)
-            high -= base * (high >= base)
-            high, low = low, high
-        result = high * base + low
-        if len(beyond := np.flatnonzero(result >= n)):
-            result[beyond] = permuted(result[beyond])
-        return result
 
-    return permuted
+def _feistel(tables: Array, n: int, positions: Array) -> Array:
+    base = tables.shape[1]
+    high, low = np.divmod(positions, base)
+    for table in tables:
+        high += table.take(low)
+        high -= base * (high >= base)
+        high, low = low, high
+    samples = high * base + low
+    if len(beyond := np.flatnonzero(samples >= n)):
+        samples[beyond] = _feistel(tables, n, samples[beyond])
+    return samples
+
+
+def _inverse_feistel(tables: Array, n: int, samples: Array) -> Array:
+    base = tables.shape[1]
+    high, low = np.divmod(samples, base)
+    for table in tables[::-1]:
+        high, low = low, high
+        high -= table.take(low)
+        high += base * (high < 0)
+    positions = high * base + low
+    if len(beyond := np.flatnonzero(positions >= n)):
+        positions[beyond] = _inverse_feistel(tables, n, positions[beyond])
+    return positions
+
+
+def numbering(index_starts: Array, blocks: Array) -> Callable[[Array], Array]:
+    """Return the function that gives the samples' numbers in the index for their numbers within these blocks."""
+    starts, shifts = once_per_node(_shifts, index_starts, blocks, nbytes=4 * blocks.nbytes).reshape(2, -1)
+    if len(shifts) == 1:
+        return lambda numbers: numbers + shifts[0]
+    return lambda numbers: numbers + shifts[np.searchsorted(starts, numbers, "right") - 1]
+
+
+def _shifts(index_starts: Array, blocks: Array) -> Array:
+    """Return where each run of consecutive blocks starts among the samples of `blocks`, and then how much later in the index."""
+    rows = index_starts[blocks + 1] - index_starts[blocks]
+    starts = np.cumsum(rows) - rows
+    shifts = index_starts[blocks] - starts
+    firsts = run_bounds(shifts)[:-1]
+    return np.concatenate([starts[firsts], shifts[firsts]])
 
 
 def ranges(starts: Array, stops: Array) -> Array:

@@ -3,32 +3,51 @@
 from __future__ import annotations
 
 import collections
+import functools
 import heapq
-from collections.abc import Iterable
+import itertools
+import threading
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import in_bytes
+from hpcai.core import progress
 from hpcai.core.xp import Array
 from hpcai.data.loading import columns as forms
 from hpcai.data.loading.columns import FileColumn, Rows
+from hpcai.data.loading.formats.format import BLOCK_BYTES, even_blocks
 from hpcai.data.loading.index import REMOTE_THREADS, Broken, SourceIndex
 from hpcai.data.loading.order import run_bounds
 from hpcai.data.node_cache import once_per_node
-from hpcai.errors import DataError
 
-TASK_BYTES, TASK_BLOCKS = 2 << 20, 128
+TASK_BYTES = 2 << 20
+TASK_BLOCKS = 128
 """Small blocks are read together, up to about these bytes or this many."""
 
 LOCAL_THREADS = 2
+
+FIXED_WORKING_BYTES = 32 << 20
+"""The memory that reading may take beyond a rank's limit."""
+
+MAX_ARRAYS = 8192
+"""A task joins its parts once they have this many arrays, since each takes up to 1 kB beside its values."""
+
+TESTED_AT_ONCE = 1 << 16
+"""The samples that a Keep is asked about in the search for the first that it keeps."""
 
 PLAN_BYTES_PER_BLOCK = 100
 """About the memory that dividing a window takes."""
 
 INTACT = FileColumn("\0intact", "numbers", np.dtype(np.bool_))
-"""With skip_broken rows have this column too. It is false for the rows that stand in for those of a broken block."""
+"""With skip_broken rows have this column too. It is false for the rows that stand in for broken ones."""
+
+NUMBER = FileColumn("\0number", "numbers", np.dtype(np.int64))
+"""If only some rows of a window are kept, they have this column too, with their numbers in the window."""
+
+Keep = Callable[[Array], Array]
+"""keep(numbers) returns for each of these samples of a window whether to keep it."""
 
 
 class ReadPlan(NamedTuple):
@@ -60,45 +79,108 @@ class ReadPlan(NamedTuple):
 
 
 Piece = tuple[Rows, list[tuple[int, Broken]]]
-"""The rows of a task, and its broken blocks with their numbers."""
+"""Some rows of a task, and the broken parts among them, each after the number of its first sample."""
 
 
 def stored_columns(index: SourceIndex) -> tuple[FileColumn, ...]:
-    """Return the columns of the rows that `read_blocks` returns."""
+    """Return the columns of the rows that `read_block` yields."""
     return (*index.columns, INTACT) if index.format.options.skip_broken else index.columns
 
 
-def read_blocks(index: SourceIndex, blocks: Iterable[int]) -> Piece:
-    """Return the rows of these blocks. Raises: StorageError; DataError for a broken block, unless the options skip it."""
-    parts, broken, size, skips = [], [], 0, index.format.options.skip_broken
-    for block in blocks:
-        rows, count = index.read(block), int(index.rows[block])
-        if not isinstance(rows, (dict, Broken)):
-            *_, rows = rows
-        if not isinstance(rows, Broken):
-            parts.append(rows | {INTACT.name: np.ones(count, np.bool_)} if skips else rows)
-        elif skips:
-            parts.append(forms.blank(stored_columns(index), count))
-            broken.append((block, rows))
-        else:
+def read_block(index: SourceIndex, block: int) -> Iterator[Piece]:
+    """Yield a block's rows in pieces. Raises: StorageError; DataError for a broken part, unless the options skip it."""
+    skips = index.format.options.skip_broken
+    parts = index.read(block)
+    if skips:
+        first = next(parts)
+        if isinstance(first, Broken):
+            yield from _stand_ins(index, block, first)
+            return
+        # A block is skipped as a whole, since its parts depend on the memory.
+        rest = collections.deque(parts, maxlen=1)
+        if rest and isinstance(last := rest[0], Broken):
+            yield from _stand_ins(index, block, last)
+            return
+        parts = index.read(block) if rest else iter([first])
+    start = int(index.starts[block])
+    for rows in parts:
+        progress.advance()
+        if isinstance(rows, Broken):
             raise rows.error()
-        if (size := size + forms.size_of(parts[-1])) > 2 * index.format.options.block_limit + TASK_BYTES:
-            raise DataError(
-                f"{index.describe(int(index.starts[block]))}: expected samples that take about as much memory as their file "
-                f"states, got {in_bytes(size)} in a few blocks; allow more memory"
-            )
-    return forms.joined(parts), broken
+        reasons = rows.pop(forms.REASONS, ())
+        bad = np.flatnonzero(reasons)
+        broken = [(start + row, Broken(index.describe(start + row), reasons[row], 1)) for row in bad.tolist()]
+        if skips:
+            rows[INTACT.name] = np.ones(count_of(rows), np.bool_)
+            rows[INTACT.name][bad] = False
+        elif broken:
+            raise broken[0][1].error()
+        start += count_of(rows)
+        yield rows, broken
 
 
-def _tasks(rows: Array, sizes: Array, blocks: Array, ranks: Array, loads: Array) -> Array:
+def _stand_ins(index: SourceIndex, block: int, broken: Broken) -> Iterator[Piece]:
+    columns = stored_columns(index)
+    for count in even_blocks(int(index.rows[block]), sum(column.width for column in columns)):
+        yield forms.blank(columns, count), [(int(index.starts[block]), broken)]
+
+
+def count_of(rows: Rows) -> int:
+    """Return the number of rows."""
+    return len(next(iter(rows.values())))
+
+
+def _read_kept(index: SourceIndex, blocks: list[int], start: int, keep: Keep) -> Iterator[Piece]:
+    """Yield the rows to keep, and read no block without any. start: the number of the first row in its window."""
+    for block in blocks:
+        stop = start + int(index.rows[block])
+        chunks = (np.arange(first, min(first + TESTED_AT_ONCE, stop)) for first in range(start, stop, TESTED_AT_ONCE))
+        if any(keep(numbers).any() for numbers in chunks):
+            for rows, broken in read_block(index, block):
+                numbers = np.arange(start, start + count_of(rows))
+                start += len(numbers)
+                yield forms.taken(rows | {NUMBER.name: numbers}, np.flatnonzero(keep(numbers))), broken
+        start = stop
+
+
+def _coalesced(pieces: Iterable[Piece]) -> Iterator[Piece]:
+    """Yield the same rows, with small pieces joined."""
+    parts: list[Rows] = []
+    broken: list[tuple[int, Broken]] = []
+    size = 0
+    for rows, blocks in pieces:
+        parts.append(rows)
+        broken += blocks
+        size += forms.size_of(rows)
+        is_full = size > 2 * TASK_BYTES
+        if is_full or len(parts) * len(rows) > MAX_ARRAYS:
+            parts = [forms.joined(parts)]
+        if is_full:
+            yield parts.pop(), broken
+            broken = []
+            size = 0
+    if parts:
+        yield forms.joined(parts), broken
+
+
+def working_bytes(index: SourceIndex) -> int:
+    """Return about the most memory that reading one block takes."""
+    size = int(index.sizes.max())
+    if index.format.streams_blocks:  # each column has a page and a dictionary in memory
+        size = min(size, len(index.columns) * BLOCK_BYTES)
+    return 2 * size
+
+
+def _tasks(rows: Array, sizes: Array, scale: float, blocks: Array, ranks: Array, loads: Array) -> Array:
     """Cut blocks into tasks, and give each to the rank that has read least. ranks: ascending by `loads`, their bytes so far.
 
     Returns: in one array the ranks' new loads, and the last four arrays of a ReadPlan; `owners` is padded with a 0.
     """
-    weights = np.maximum(sizes[blocks], TASK_BYTES // TASK_BLOCKS)
+    sizes = np.ceil(sizes[blocks] * scale).astype(np.int64)
+    weights = np.maximum(sizes, TASK_BYTES // TASK_BLOCKS)
     cuts = run_bounds((np.cumsum(weights) - weights // 2) // TASK_BYTES)
     row_starts = np.concatenate([[0], np.cumsum(rows[blocks])])[cuts]
-    byte_starts = np.concatenate([[0], np.cumsum(sizes[blocks])])[cuts]
+    byte_starts = np.concatenate([[0], np.cumsum(sizes)])[cuts]
     heap = list(zip(loads.tolist(), ranks.tolist(), strict=True))
     owners = []
     for size in np.diff(byte_starts).tolist():
@@ -110,26 +192,55 @@ def _tasks(rows: Array, sizes: Array, blocks: Array, ranks: Array, loads: Array)
     return np.concatenate([new_loads, cuts, row_starts, byte_starts, owners, [0]])
 
 
+class _StartedTask(NamedTuple):
+    """size: the expected bytes. prefetched: the pieces that a thread reads, with their bytes. rest: those that it leaves."""
+
+    size: int
+    prefetched: Future[collections.deque[tuple[Piece, int]]]
+    rest: Iterator[Piece]
+
+
 class ReadAhead:
     """The tasks of windows in their order. Each task goes to the rank that has read least, and all ranks compute the same.
 
-    windows: the blocks of each. ahead: a rank reads further while it has fewer bytes than this that `result` has not returned.
+    Args:
+        windows: the blocks of each.
+        ahead: a rank reads further while it has fewer bytes than this that `pieces` has not yielded.
+        keep: chooses the rows; by default all.
+        scale: the expected bytes of the kept rows, as a multiple of the index's sizes.
     """
 
-    def __init__(self, index: SourceIndex, windows: Iterable[Array], rank: int, size: int, ahead: int):
-        self._index, self._rank, self._ahead = index, rank, ahead
+    def __init__(
+        self,
+        index: SourceIndex,
+        windows: Iterable[Array],
+        rank: int,
+        size: int,
+        ahead: int,
+        keep: Keep | None = None,
+        scale: float = 1.0,
+    ):
+        self._index = index
+        self._rank = rank
+        self._ahead = max(ahead, 1)
+        self._keep = keep
+        self._scale = scale
         self._loads = np.zeros(size, np.int64)
         self._windows = iter(windows)
         self._planned = collections.deque[ReadPlan]()
-        self._waiting = collections.deque[tuple[int, Array]]()
-        self._started = collections.deque[tuple[int, Future[Piece]]]()
-        self._started_bytes = 0
-        is_remote = index.shards[0].files[0].is_remote
-        self._pool = ThreadPoolExecutor(REMOTE_THREADS if is_remote else LOCAL_THREADS, "hpcai-read")
+        self._waiting = collections.deque[tuple[ReadPlan, int]]()
+        self._started = collections.deque[_StartedTask]()
+        self._expected_bytes = 0
+        self._held_bytes = 0
+        self._lock = threading.Lock()
+        threads = REMOTE_THREADS if index.shards[0].files[0].is_remote else LOCAL_THREADS
+        affordable = max(FIXED_WORKING_BYTES, index.format.options.block_limit // 2) // working_bytes(index)
+        self._prefetches = affordable > 0
+        self._pool = ThreadPoolExecutor(max(1, min(threads, affordable)), "hpcai-read")
 
     def _divide(self, blocks: Array) -> ReadPlan:
         ranks = np.argsort(self._loads, kind="stable")[: len(blocks)]  # the others have read too much to get a task
-        arguments = self._index.rows, self._index.sizes, blocks, ranks, self._loads[ranks]
+        arguments = self._index.rows, self._index.sizes, self._scale, blocks, ranks, self._loads[ranks]
         packed = once_per_node(_tasks, *arguments, nbytes=PLAN_BYTES_PER_BLOCK * len(blocks))
         self._loads[ranks] = packed[: len(ranks)]
         cuts, row_starts, byte_starts, owners = packed[len(ranks) :].reshape(4, -1)
@@ -142,16 +253,33 @@ class ReadAhead:
             return False
         plan = self._divide(blocks)
         self._planned.append(plan)
-        self._waiting.extend((plan.size_of(task), plan.blocks_of(task)) for task in plan.tasks_of(self._rank))
+        self._waiting.extend((plan, task) for task in plan.tasks_of(self._rank))
         return True
 
     def start(self) -> None:
         """Start as many of this rank's tasks as `ahead` allows."""
-        while self._started_bytes < self._ahead and (self._waiting or self._plan()):
+        while self._expected_bytes < self._ahead and (self._waiting or self._plan()):
             if self._waiting:
-                size, blocks = self._waiting.popleft()
-                self._started.append((size, self._pool.submit(read_blocks, self._index, blocks.tolist())))
-                self._started_bytes += size
+                plan, task = self._waiting.popleft()
+                pieces = _coalesced(self._read(plan, task))
+                self._started.append(_StartedTask(plan.size_of(task), self._pool.submit(self._prefetch, pieces), pieces))
+                self._expected_bytes += plan.size_of(task)
+
+    def _read(self, plan: ReadPlan, task: int) -> Iterator[Piece]:
+        blocks = plan.blocks_of(task).tolist()
+        if self._keep is None:
+            return itertools.chain.from_iterable(map(functools.partial(read_block, self._index), blocks))
+        return _read_kept(self._index, blocks, int(plan.row_starts[task]), self._keep)
+
+    def _prefetch(self, pieces: Iterator[Piece]) -> collections.deque[tuple[Piece, int]]:
+        """Read pieces while there is room for them, by their real sizes."""
+        prefetched = collections.deque[tuple[Piece, int]]()
+        while self._prefetches and self._held_bytes < self._ahead and (piece := next(pieces, None)):
+            size = forms.size_of(piece[0])
+            prefetched.append((piece, size))
+            with self._lock:
+                self._held_bytes += size
+        return prefetched
 
     def next_window(self) -> ReadPlan:
         """Return all ranks' tasks of the next window."""
@@ -159,14 +287,22 @@ class ReadAhead:
             self._plan()
         return self._planned.popleft()
 
-    def result(self) -> Piece:
-        """Wait for this rank's next task, and return its rows. Raises: as `read_blocks`."""
+    def pieces(self) -> Iterator[Piece]:
+        """Yield the pieces of this rank's next task. Raises: as `read_block`."""
+        progress.advance()
         self.start()
-        size, future = self._started.popleft()
-        self._started_bytes -= size
-        return future.result()
+        task = self._started.popleft()
+        self._expected_bytes -= task.size
+        prefetched = task.prefetched.result()
+        while prefetched:
+            piece, size = prefetched.popleft()
+            with self._lock:
+                self._held_bytes -= size
+            yield piece
+        yield from task.rest
 
     def close(self) -> None:
-        """Drop the tasks that have not begun."""
+        """Stop reading."""
+        self._prefetches = False
         self._pool.shutdown(wait=False, cancel_futures=True)
         self._started.clear()

@@ -6,8 +6,9 @@ for many batches at a time.
 
 from __future__ import annotations
 
-import collections
-import functools
+import contextlib
+import ctypes
+import mmap
 import operator
 import pickle
 from collections.abc import Sequence
@@ -15,28 +16,48 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import in_bytes
 from hpcai.core.xp import Array
 from hpcai.data.loading import columns as forms
 from hpcai.data.loading import lazy_arrow
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.index import Broken
 from hpcai.data.loading.ranks import ALIGNMENT, LoaderRanks, NodeBuffer
-from hpcai.data.loading.reading import INTACT, ReadAhead, ReadPlan
+from hpcai.data.loading.reading import INTACT, NUMBER, ReadAhead, ReadPlan, count_of
 from hpcai.errors import DataError
 
-ROUND_BYTES = 256 << 20
-"""The bytes that a rank reads between two meetings of all ranks, so that none waits long enough to count as stalled."""
+MAX_TRANSIT_BYTES = 512 << 20
+"""The most that a rank reads ahead for a store, or holds twice while it fills one."""
+
+HUGE_PAGE_BYTES = 2 << 20
+
+RELEASE_BYTES = 8 << 20
+"""The fewest freed bytes that are worth giving back to the system."""
+
+
+class StoreFull(DataError):
+    """The rows take more memory than a store may have."""
 
 
 class SampleStore:
     """The rows of some tasks, numbered in the order of the tasks. Collective.
 
-    bytes_per_rank: about the most that a rank will hold. limit: the bytes beyond which a rank stops reading with an error.
+    bytes_per_rank: about the most that a rank will hold. limit: the bytes beyond which a rank stops reading with StoreFull.
+    is_reused: whether it is filled several times, for which a rank needs twice the limit.
     """
 
-    def __init__(self, ranks: LoaderRanks, columns: Sequence[FileColumn], bytes_per_rank: int, limit: int):
-        self._ranks, self._columns, self._limit = ranks, columns, limit
+    def __init__(
+        self, ranks: LoaderRanks, columns: Sequence[FileColumn], bytes_per_rank: int, limit: int, is_reused: bool = False
+    ):
+        self._ranks = ranks
+        self._columns = columns
+        self._limit = limit
+        self._has_gaps = columns[-1] is NUMBER
+        self._skips_broken = INTACT in columns
+        self._is_reused = is_reused
+        self._headroom = 0
+        """The bytes that this rank may hold twice while it moves its rows into the store."""
+        self.row_bytes = 0.0
+        """The mean size of the rows, on the rank where it is largest."""
         self._memory = NodeBuffer(ranks, bytes_per_rank)
         self._memory.warn_if_private("samples, which other ranks must fetch by messages,")
         self.is_shared = self._memory.is_whole
@@ -58,68 +79,74 @@ class SampleStore:
         return servers
 
     def fill(self, reader: ReadAhead) -> list[tuple[int, Broken]]:
-        """Hold the reader's next window in place of the present rows, and return its broken blocks. Collective."""
+        """Hold the reader's next window in place of the present rows, and return its broken parts. Collective."""
         self._rows = {}
         plan = self._plan = reader.next_window()
         pieces, broken = self._read(reader, plan)
         is_local = self._servers == self._ranks.rank
         local_tasks = np.flatnonzero(is_local[plan.owners])
         self._local_starts = plan.row_starts[local_tasks]
-        counts = plan.row_starts[local_tasks + 1] - self._local_starts
+        counts, lengths = self._measure(pieces, local_tasks)
         self._slots = np.cumsum(counts) - counts
-        if self._ranks.size == 1 and len(local_tasks) == 1:
-            self._rows = pieces[0]
+        if self._ranks.size == 1 and len(pieces) == 1 and len(pieces[0]) == 1:
+            self._rows = pieces[0][0]
         else:
-            lengths = self._content_lengths(pieces, local_tasks)
             arrays = self._allocate(int(counts.sum()), lengths.sum(0))
             content_starts = np.cumsum(lengths, 0) - lengths
             self._ranks.on_all(lambda: self._write(arrays, pieces, local_tasks, content_starts))
             self._rows = {name: parts[0] if len(parts) == 1 else forms.of_buffers(*parts) for name, parts in arrays.items()}
+        self._numbers = self._rows.pop(NUMBER.name, None)
         reader.start()
         return broken
 
-    def _read(self, reader: ReadAhead, plan: ReadPlan) -> tuple[dict[int, Rows], list[tuple[int, Broken]]]:
-        """Return this rank's rows by task, and the broken blocks of all ranks. Collective."""
-        pieces: dict[int, Rows] = {}
+    def _read(self, reader: ReadAhead, plan: ReadPlan) -> tuple[dict[int, list[Rows]], list[tuple[int, Broken]]]:
+        """Return this rank's rows by task, and the broken parts of all ranks. Collective."""
+        pieces: dict[int, list[Rows]] = {}
         broken: list[tuple[int, Broken]] = []
-        waiting = collections.deque(plan.tasks_of(self._ranks.rank))
-        held = 0
 
-        def read_until(stop: int) -> None:
-            nonlocal held
-            while waiting and plan.byte_starts[waiting[0]] < stop:
-                task = waiting.popleft()
-                pieces[task], blocks = reader.result()
-                broken.extend(blocks)
-                held += forms.size_of(pieces[task])
-                if held > self._limit:
-                    raise DataError(
-                        f"expected samples that take about as much memory as their files state, got more than "
-                        f"{in_bytes(self._limit)} on one rank; allow more memory, or give cache=False and a smaller shuffle"
-                    )
+        def read() -> int:
+            held = 0
+            for task in plan.tasks_of(self._ranks.rank):
+                pieces[task] = []
+                for rows, parts in reader.pieces():
+                    pieces[task].append(rows)
+                    broken.extend(parts)
+                    held += forms.size_of(rows)
+                    if held > self._limit:
+                        raise StoreFull("the samples take more memory than their files state")
+            return held
 
-        step = ROUND_BYTES * self._ranks.size
-        for start in range(0, int(plan.byte_starts[-1]) + 1, step):
-            self._ranks.on_all(functools.partial(read_until, start + step))  # after this no rank uses the old rows
-        if self._columns[-1] is INTACT:
+        try:
+            held = self._ranks.on_all(read)  # after this no rank uses the old rows
+        except StoreFull:
+            pieces.clear()  # the traceback would keep them
+            raise
+        count = sum(count_of(rows) for parts in pieces.values() for rows in parts)
+        self.row_bytes = self._ranks.allreduce_object(held / max(count, 1), max)
+        self._headroom = 2 * self._limit if self._is_reused else max(RELEASE_BYTES, (self._limit - held) // 2)
+        if self._skips_broken:
             return pieces, list(self._ranks.allreduce_object(dict(broken), operator.or_).items())
         return pieces, broken
 
-    def _content_lengths(self, pieces: dict[int, Rows], local_tasks: Array) -> Array:
-        """Return the bytes of the cells of each local task and column; 0 for columns of numbers. Collective."""
+    def _measure(self, pieces: dict[int, list[Rows]], local_tasks: Array) -> tuple[Array, Array]:
+        """Return the rows of each local task, and the bytes of its cells by column; 0 for columns of numbers. Collective."""
+        counts = np.diff(self._plan.row_starts)[local_tasks]
         lengths = np.zeros((len(local_tasks), len(self._columns)), np.int64)
-        if not self._has_cells:
-            return lengths
-        own = np.zeros((len(pieces), len(self._columns)), np.int64)
-        for row, piece in zip(own, pieces.values(), strict=True):
+        if not self._has_cells and not self._has_gaps:
+            return counts, lengths
+        own_counts = [sum(map(count_of, parts)) for parts in pieces.values()]
+        own_lengths = np.zeros((len(pieces), len(self._columns)), np.int64)
+        for row, parts in zip(own_lengths, pieces.values(), strict=True):
             for i, column in enumerate(self._columns):
                 if column.kind != "numbers":
-                    row[i] = len(forms.buffers(piece[column.name])[1])
-        on_node = self._ranks.allgather_on_node((list(pieces), own))
-        for rank, (tasks, rank_lengths) in zip(self._ranks.node_ranks, on_node, strict=True):
+                    row[i] = sum(len(forms.buffers(part[column.name])[1]) for part in parts)
+        on_node = self._ranks.allgather_on_node((list(pieces), own_counts, own_lengths))
+        for rank, (tasks, rank_counts, rank_lengths) in zip(self._ranks.node_ranks, on_node, strict=True):
             if self._servers[rank] == self._ranks.rank:
-                lengths[np.searchsorted(local_tasks, tasks)] = rank_lengths
-        return lengths
+                places = np.searchsorted(local_tasks, tasks)
+                counts[places] = rank_counts
+                lengths[places] = rank_lengths
+        return counts, lengths
 
     def _allocate(self, count: int, content_bytes: Array) -> dict[str, list[Array]]:
         """Return the arrays of each column in the node's memory: its numbers, or the arguments of `of_buffers`."""
@@ -131,42 +158,61 @@ class SampleStore:
         }
         sizes = [dtype.itemsize * int(np.prod(shape)) for parts in shapes.values() for dtype, shape in parts]
         ends = np.cumsum([0, *(-(-size // ALIGNMENT) * ALIGNMENT for size in sizes)]).tolist()
-        buffer, starts = self._memory.array(ends[-1] + ALIGNMENT), iter(ends)
+        size = ends[-1] + ALIGNMENT
+        if len(self._memory.group) == 1 and min(size, len(sizes) * HUGE_PAGE_BYTES) > self._headroom:
+            buffer = _in_small_pages(size)  # the first row would take a huge page for each column
+        else:
+            buffer = self._memory.array(size)
+        starts = iter(ends)
         return {
             name: [np.ndarray(shape, dtype, buffer, next(starts)) for dtype, shape in parts] for name, parts in shapes.items()
         }
 
-    def _write(self, arrays: dict[str, list[Array]], pieces: dict[int, Rows], local_tasks: Array, content_starts: Array) -> None:
+    def _write(
+        self, arrays: dict[str, list[Array]], pieces: dict[int, list[Rows]], local_tasks: Array, content_starts: Array
+    ) -> None:
         """Move this rank's pieces into the arrays. Each is freed at once, so the rank never holds its part twice."""
 
         def put(array: Array, start: int, values: Array) -> None:
             self._memory.reserve(array[start : start + len(values)])
             array[start : start + len(values)] = values
 
+        headroom = min(self._headroom, MAX_TRANSIT_BYTES)
         moved = 0
         for parts in arrays.values():
             if len(parts) > 1:
                 put(parts[0], 0, np.zeros(1, np.int64))
-        for task in [*pieces]:
-            piece = pieces.pop(task)
+        for task, waiting in pieces.items():
             number = np.searchsorted(local_tasks, task)
-            slot = self._slots[number]
-            for (name, parts), start in zip(arrays.items(), content_starts[number], strict=True):
-                if len(parts) == 1:
-                    put(parts[0], slot, piece[name])
-                else:
+            slot = int(self._slots[number])
+            starts = content_starts[number].tolist()
+            while waiting:
+                piece = waiting.pop(0)
+                for i, (name, parts) in enumerate(arrays.items()):
+                    if len(parts) == 1:
+                        put(parts[0], slot, piece[name])
+                        continue
                     offsets, content = forms.buffers(piece[name])
-                    put(parts[0], slot + 1, offsets[1:] + start)
-                    put(parts[1], start, content)
+                    put(parts[0], slot + 1, offsets[1:] + starts[i])
+                    put(parts[1], starts[i], content)
                     put(parts[2], slot, piece[name].is_null().to_numpy(zero_copy_only=False))
-            if (moved := moved + forms.size_of(piece)) > 2 * ROUND_BYTES:
-                moved = 0
-                lazy_arrow.release_unused()
+                    starts[i] += len(content)
+                slot += count_of(piece)
+                moved += forms.size_of(piece)
+                if moved > headroom:
+                    moved = 0
+                    release_freed_memory()
+
+    def close(self) -> None:
+        """Free the memory, whoever still refers to this store."""
+        self._rows = {}
+        self._numbers = None
+        del self._memory
 
     def fetch(self, numbers: Array) -> Rows:
         """Return a copy of these rows. Collective unless `is_shared`; each rank asks for its own rows."""
         if self.is_shared:
-            return forms.taken(self._rows, numbers)
+            return self._local(numbers)
         rank = self._ranks.rank
         tasks = np.searchsorted(self._plan.row_starts, numbers, "right") - 1
         sources = self._servers[self._plan.owners[tasks]]
@@ -180,8 +226,26 @@ class SampleStore:
         parts = [self._local(wanted) if source == rank else pickle.loads(replies[source]) for source, wanted in requests.items()]
         places = np.empty_like(by_source)
         places[by_source] = np.arange(len(by_source))
-        return forms.taken(forms.joined(parts or [forms.blank(self._columns, 0)]), places)
+        return forms.taken(forms.joined(parts or [self._local(numbers)]), places)
 
     def _local(self, numbers: Array) -> Rows:
+        if self._numbers is not None:
+            return forms.taken(self._rows, np.searchsorted(self._numbers, numbers))
+        if self.is_shared:
+            return forms.taken(self._rows, numbers)
         tasks = np.searchsorted(self._local_starts, numbers, "right") - 1
         return forms.taken(self._rows, numbers - self._local_starts[tasks] + self._slots[tasks])
+
+
+def _in_small_pages(size: int) -> Array:
+    pages = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
+    with contextlib.suppress(AttributeError, OSError):  # a system without huge pages
+        pages.madvise(mmap.MADV_NOHUGEPAGE)
+    return np.frombuffer(pages, np.uint8)
+
+
+def release_freed_memory() -> None:
+    """Give the memory that Arrow's allocator and glibc's keep for reuse back to the system."""
+    lazy_arrow.release_unused()
+    if malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        malloc_trim(ctypes.c_size_t(0))

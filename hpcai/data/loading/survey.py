@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import operator
@@ -15,15 +16,14 @@ from hpcai.data.loading.batches import Decoder
 from hpcai.data.loading.columns import Rows
 from hpcai.data.loading.feed import Feed, Share
 from hpcai.data.loading.index import Broken, SourceIndex, describe_broken
-from hpcai.data.loading.order import ranges, run_bounds, unshuffled
+from hpcai.data.loading.order import numbering, ranges, unshuffled
 from hpcai.data.loading.ranks import LoaderRanks
-from hpcai.data.loading.reading import ReadAhead, ReadPlan
-from hpcai.data.node_cache import once_per_node
+from hpcai.data.loading.reading import ReadAhead, ReadPlan, count_of
 
 T = TypeVar("T")
 
-ROUND_BYTES = 32 << 20
-"""The bytes that a rank reads between two meetings of all ranks."""
+AHEAD_BYTES = 32 << 20
+"""The most that a rank reads ahead."""
 
 DECODED_AT_ONCE = 16
 
@@ -35,36 +35,33 @@ def survey(
     combine: Callable[[T, T], T],
     empty: T,
 ) -> Iterator[T]:
-    """Yield on all ranks a result for each round of reading. Collective.
+    """Yield on all ranks the result for the whole source, once. Collective.
 
     Args:
-        work: work(rows, their numbers, broken blocks) returns the result for a part of the source.
+        work: work(rows, their numbers, broken parts) returns the result for a part of the source.
         combine: an associative and commutative function of two results.
         empty: the result for no rows.
     """
     blocks = unshuffled(len(index.sizes))
-    cuts = once_per_node(_rounds, index.sizes, ROUND_BYTES * ranks.size, nbytes=3 * index.sizes.nbytes)
-    windows = np.split(blocks, cuts[1:-1])
-    reader = ReadAhead(index, windows, ranks.rank, ranks.size, min(ROUND_BYTES, index.format.options.block_limit))
+    ahead = min(AHEAD_BYTES, index.format.options.block_limit // 4)
+    reader = ReadAhead(index, [blocks], ranks.rank, ranks.size, ahead)
 
     def own_result(plan: ReadPlan) -> T:
         result = empty
         for task in plan.tasks_of(ranks.rank):
-            rows, broken = reader.result()
             own = plan.blocks_of(task)
-            result = combine(result, work(rows, ranges(index.starts[own], index.starts[own + 1]), broken))
+            ids_of = numbering(index.starts, own)
+            done = 0
+            for rows, broken in reader.pieces():
+                ids = ids_of(np.arange(done, done + count_of(rows)))
+                done += len(ids)
+                if len(ids):
+                    result = combine(result, work(rows, ids, broken))
         return result
 
-    try:
-        for _ in windows:
-            yield ranks.allreduce_object(ranks.on_all(functools.partial(own_result, reader.next_window())), combine)
-    finally:
-        reader.close()
-
-
-def _rounds(sizes: Array, round_bytes: int) -> Array:
-    """Return the block at which each round begins, and where the last ends."""
-    return run_bounds(np.cumsum(np.maximum(sizes, 1 << 12)) // round_bytes)
+    with contextlib.closing(reader):
+        own = ranks.on_all(functools.partial(own_result, reader.next_window()), "reading all samples")
+    yield ranks.allreduce_object(own, combine)
 
 
 def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], Array]:
@@ -73,8 +70,8 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
     """
     decoder = Decoder(index, ())
 
-    def check(rows: Rows, ids: Array, blocks: list[tuple[int, Broken]]) -> dict[int, Broken]:
-        found = {int(index.starts[block]): broken for block, broken in blocks}
+    def check(rows: Rows, ids: Array, parts: list[tuple[int, Broken]]) -> dict[int, Broken]:
+        found = dict(parts)
         step = DECODED_AT_ONCE if decoder.media else len(ids)
         for start in range(0, len(ids), step):
             part = {name: values[start : start + step] for name, values in rows.items()}
@@ -98,4 +95,4 @@ def intact(feed: Feed, warnings: list[str]) -> Feed:
         warnings.append(describe_broken([*index.broken, *broken], index.samples))
     strict = feed.ranks.share(lambda: index.without(ids)) if len(ids) else copy.copy(index)
     strict.format = type(index.format)(index.format.storage, index.format.options._replace(skip_broken=False))
-    return Feed(strict, feed.ranks, feed.memory, feed.caches)
+    return feed.replace(strict, feed.ranks)

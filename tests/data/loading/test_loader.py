@@ -93,24 +93,14 @@ def test_a_batch_belongs_to_the_program(source):
         batch["id"][:], batch["list"][1][:] = -1, -1
 
 
-def test_data_beyond_memory_streams_and_an_order_that_needs_more_is_refused(tmp_path):
+def test_data_beyond_memory_streams(tmp_path):
     pq.write_table(pa.table({"id": np.arange(50_000)}), tmp_path / "a.parquet", row_group_size=200)
     small = files.alone(tmp_path, memory=100_000)
     assert (small.cached, small.window) == (False, 3125)
     state, first = small.state(), ids(small)
     assert len({i // 200 for i in first[0]}) == 16
     assert ids(files.alone(tmp_path).from_state(state)) == first  # a larger machine keeps the order
-    with pytest.raises(
-        DataError, match="the state's order shuffles 50,000 samples together, which need 500 kB, but 1 rank may use 100 kB"
-    ):
-        small.from_state(files.alone(tmp_path).state())
     assert threads.run(8, lambda comm: hpcai.data.loader(tmp_path, 8, comm, memory=100_000).cached) == [True] * 8
-
-
-def test_a_row_group_beyond_memory_is_refused_also_if_a_dictionary_hides_its_size(tmp_path):
-    pq.write_table(pa.table({"text": ["x" * 1000] * 1000}), tmp_path / "a.parquet")
-    with pytest.raises(DataError, match=r"a.parquet: expected at most 50 kB, .* got 1 MB"):
-        files.alone(tmp_path, memory=100_000)
 
 
 @pytest.mark.parametrize("n", [1, 2, 101, 10_000, 10_001])
@@ -279,14 +269,3 @@ def test_set_epoch_within_a_loop_ends_it_and_skips_no_epoch(source):
     loader.set_epoch(3)
     assert [*batches] == []
     assert ids(loader) == [sharding.global_batch(100, 30, 5, step).tolist() for step in range(12, 16)]
-
-
-@pytest.mark.parametrize("rows, words", [(100, "in a few blocks; allow more memory"), (50, "on one rank; allow more memory")])
-def test_samples_far_larger_than_their_file_states_are_refused(tmp_path, rows, words):
-    """A dictionary stores the long text once, and the loader estimates sizes from other blocks."""
-    ordinary = pa.table({"texts": [["y" * 32_000]]})
-    for number in range(9):
-        pq.write_table(ordinary, tmp_path / f"{number}.parquet")
-    pq.write_table(pa.table({"texts": [["x" * 30_000]] * rows}), tmp_path / "1.parquet")
-    with pytest.raises(DataError, match=f"expected samples that take about as much memory as their .*{words}"):
-        files.whole(tmp_path, memory=450_000)

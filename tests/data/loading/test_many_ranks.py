@@ -136,6 +136,7 @@ def test_a_rank_holds_no_memory_for_each_file(tmp_path, monkeypatch, shares_ever
     count = 8000
     listing = [(f"{tmp_path}/class-{i % 10}/{i:07d}.png", 1000) for i in range(count)]
     monkeypatch.setattr(Storage, "find", lambda self, place: sorted(listing))
+    monkeypatch.setattr(Storage, "read", lambda *arguments: b"")
     monkeypatch.setattr(ranks, "BROADCAST_BYTES", 1 << 20)
     files.alone(tmp_path, columns=["label"])  # the imports
 

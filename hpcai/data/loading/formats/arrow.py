@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Sequence
+import collections
+import contextlib
+import threading
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from hpcai.data.loading import lazy_arrow as pa
-from hpcai.data.loading.columns import FileColumn, of_schema, of_type
-from hpcai.data.loading.formats.format import FileFormat, FileShard, ReadOptions
+from hpcai.data.loading.columns import FileColumn, has_gaps, of_schema, of_type, require_valid, with_gaps
+from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.storage import DataFile, RangeFile, Storage
 
-FOOTERS_KEPT = 256
-"""The number of Parquet footers that a rank keeps, so as not to read one for each row group."""
+MIN_PART_BYTES = 4 << 20
+"""A large block is decoded in parts of 1/64 of a rank's memory, or of this size if that is more."""
+
+CHUNK_BYTES = 800
+"""About the memory of a parsed footer for each column of each row group, beside names and statistics."""
+
+LEVEL_BYTES = 8
+"""About the memory that decoding takes for each value of a nested column, beside the value."""
+
+OBJECT_BYTES = 64
+"""About the memory of a value as a Python object."""
+
+PROBED_ROWS = 16
+"""The rows of a first part, where a footer does not tell their size."""
 
 _SHORT = 64
 """Texts that take fewer bytes a cell in a file may be indices into a dictionary of long ones, so their size is checked first."""
@@ -28,73 +42,250 @@ def _expanded_size(table: Any) -> int:
     )
 
 
+def _part_bytes(options: ReadOptions) -> int:
+    return max(MIN_PART_BYTES, options.block_limit // 32)
+
+
+def _in_parts(batch: Any, max_bytes: int) -> Iterator[Any]:
+    """Yield slices of a batch whose dictionaries stand for at most these bytes, or single rows."""
+    if len(batch) > 1 and _expanded_size(batch) > max_bytes:
+        yield from _in_parts(batch.slice(0, len(batch) // 2), max_bytes)
+        yield from _in_parts(batch.slice(len(batch) // 2), max_bytes)
+    else:
+        yield batch
+
+
+def _needing_gaps(columns: Sequence[FileColumn], options: ReadOptions) -> list[FileColumn]:
+    """Return the columns to read whose type depends on whether values are missing."""
+    return [column for column in columns if options.wants(column.name) and with_gaps(column) != column]
+
+
+def _marked(columns: tuple[FileColumn, ...], incomplete: set[str]) -> tuple[FileColumn, ...]:
+    return tuple(with_gaps(column) if column.name in incomplete else column for column in columns) if incomplete else columns
+
+
+def open_parquet(source: Any, **options: Any) -> pa.parquet.ParquetFile:
+    """Return a Parquet file that verifies the checksums of its pages. options: those of ParquetFile."""
+    return pa.parquet.ParquetFile(source, pre_buffer=False, page_checksum_verification=True, **options)
+
+
+def open_ipc(source: Any, fields: Sequence[int] = ()) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+    """Return the schema and the batches of a seekable file in Arrow's file format or its stream format.
+
+    fields: the numbers of the columns to read; by default all.
+    """
+    if _is_ipc_file(source):
+        reader = pa.ipc.open_file(source, options=_ipc_options(fields))
+        return reader.schema, map(reader.get_batch, range(reader.num_record_batches))
+    reader = pa.ipc.open_stream(source, options=_ipc_options(fields))
+    return reader.schema, iter(reader)
+
+
+class _FooterCache:
+    """The latest parsed footers, so as not to read one for each row group. It holds `max_bytes` and one more footer."""
+
+    def __init__(self, storage: Storage, max_bytes: int):
+        self._storage = storage
+        self._max_bytes = max_bytes
+        self._bytes = 0
+        self._footers = collections.OrderedDict[DataFile, Any]()
+        self._lock = threading.RLock()
+
+    def get(self, file: DataFile) -> pa.parquet.FileMetaData:
+        """Return a file's footer. Once the cache is full, local files are parsed one at a time."""
+        is_serial = self._bytes > self._max_bytes and not file.is_remote
+        with self._lock if is_serial else contextlib.nullcontext():
+            with self._lock:
+                if file in self._footers:
+                    return self._footers[file]
+                while self._bytes > self._max_bytes:
+                    self._bytes -= _footer_bytes(self._footers.popitem(last=False)[1])
+            reader = pa.parquet.ParquetReader()
+            with _open(self._storage, file) as source:
+                reader.open(source)
+            with self._lock:
+                if file not in self._footers:
+                    self._footers[file] = reader.metadata
+                    self._bytes += _footer_bytes(reader.metadata)
+                return self._footers[file]
+
+
+def _footer_bytes(footer: pa.parquet.FileMetaData) -> int:
+    return int(CHUNK_BYTES * (footer.num_columns + 1) * (footer.num_row_groups + 1) + footer.serialized_size)
+
+
+def _open(storage: Storage, file: DataFile) -> Any:
+    return RangeFile(storage, file) if file.is_remote else pa.OSFile(file.path)
+
+
 class Parquet(FileFormat):
     """A scan reads only the footer."""
 
-    name, suffixes, compresses_cells = "Parquet", (".parquet", ".pq"), True
+    name = "Parquet"
+    suffixes = (".parquet", ".pq")
+    compresses_cells = True
+    streams_blocks = True
 
     def __init__(self, storage: Storage, options: ReadOptions):
         super().__init__(storage, options)
-        self._footer = functools.lru_cache(FOOTERS_KEPT)(functools.partial(_footer, storage))
-        self._last: tuple[Any, Any, tuple[FileColumn, ...]] | None = None
+        self._footers = _FooterCache(storage, _part_bytes(options))
+        self._last: tuple[Any, tuple[FileColumn, ...]] | None = None
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
-        footer, last = self._footer(shard.files[0]), self._last
-        schema, notes = footer.schema, footer.metadata
-        if last is None or last[1] != notes or not last[0].equals(schema):  # converting costs more than reading a footer
-            last = self._last = schema, notes, of_schema(schema.to_arrow_schema())
-        columns = last[2]
-        wanted = [column for column in columns if self.options.wants(column.name)]
-        width, varying = sum(column.width for column in wanted), [column for column in wanted if column.kind != "numbers"]
-        leaves = _leaves(footer, varying) if varying else []
+        footer = self._footers.get(shard.files[0])
         groups = [footer.row_group(i) for i in range(footer.num_row_groups)]
-        sizes = [group.num_rows * width + sum(group.column(i).total_uncompressed_size for i in leaves) for group in groups]
+        columns = self._columns(footer)
+        doubtful = _leaves(footer, _needing_gaps(columns, self.options))
+        columns = _marked(columns, self._incomplete(shard.files[0], footer, doubtful))
+        wanted = [column for column in columns if self.options.wants(column.name)]
+        width = sum(column.width for column in wanted)
+        leaves = _leaves(footer, [column for column in wanted if column.kind != "numbers"])
+        sizes = [group.num_rows * width + _cell_bytes(group, leaves) for group in groups]
         return FileShard(shard.files, columns, [group.num_rows for group in groups], sizes)
 
-    def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
+    def _incomplete(self, file: DataFile, footer: pa.parquet.FileMetaData, leaves: dict[int, FileColumn]) -> set[str]:
+        """Return the names of the columns that lack values. Only chunks without statistics are read."""
+        schema = _schema(footer)
+        optional = [leaf for leaf in leaves if schema.column(leaf).max_definition_level]
+        names = set()
+        for block in range(footer.num_row_groups if optional else 0):
+            group = footer.row_group(block)
+            unknown = []
+            for leaf in optional:
+                statistics = group.column(leaf).statistics
+                if statistics is None or not statistics.has_null_count:
+                    unknown.append(leaf)
+                elif statistics.null_count:
+                    names.add(leaves[leaf].name)
+            if unknown and group.num_rows:
+                names.update(self._find_gaps(file, footer, block, {leaf: leaves[leaf] for leaf in unknown}))
+        return names
+
+    def _find_gaps(self, file: DataFile, footer: Any, block: int, leaves: dict[int, FileColumn]) -> Iterator[str]:
+        with _open(self.storage, file) as source:
+            reader = open_parquet(source, metadata=footer, buffer_size=BLOCK_BYTES).reader
+            try:
+                for leaf, column in leaves.items():
+                    batches = reader.iter_batches(max(1, BLOCK_BYTES // max(column.width, 1)), [block], [leaf], use_threads=False)
+                    if any(has_gaps(batch[0]) for batch in batches):
+                        yield column.name
+            except (pa.ArrowException, OSError) as error:
+                if getattr(error, "errno", None):  # damage is left to the read, where it costs only this block
+                    raise
+
+    def _columns(self, footer: pa.parquet.FileMetaData) -> tuple[FileColumn, ...]:
+        """Return a file's columns. Converting a schema costs more than reading a footer, so the latest result is kept."""
+        last = self._last
+        if last is not None and last[0].metadata == footer.metadata and _schema(last[0]).equals(_schema(footer)):
+            return last[1]
+        columns = of_schema(_schema(footer).to_arrow_schema())
+        self._last = (footer, columns) if _footer_bytes(footer) <= _part_bytes(self.options) else None
+        return columns
+
+    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
         """See FileFormat."""
-        (file,), footer = shard.files, self._footer(shard.files[0])
-        leaves, group = _leaves(footer, columns), footer.row_group(block)
-        chunks, cells = [group.column(i) for i in leaves], {column.name for column in columns if column.kind in ("text", "bytes")}
-        repeating = [
-            chunk.path_in_schema
-            for chunk in chunks
-            if chunk.path_in_schema in cells
-            and chunk.has_dictionary_page
-            and chunk.total_uncompressed_size < _SHORT * chunk.num_values
-        ]
-        with RangeFile(self.storage, file) if file.is_remote else pa.OSFile(file.path) as source:
-            if isinstance(source, RangeFile):
-                starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]
-                sizes = [chunk.total_compressed_size for chunk in chunks]
-                stop = max(start + size for start, size in zip(starts, sizes, strict=True))
-                if stop - min(starts) <= 2 * sum(sizes):
-                    source.hold(min(starts), stop)
-            reader = pa.parquet.ParquetFile(
-                source, metadata=footer, read_dictionary=repeating, pre_buffer=False, page_checksum_verification=True
-            ).reader
-            table = reader.read_row_group(block, column_indices=leaves, use_threads=False)
-        self.require_small(shard, block, _expanded_size(table))
-        return {column.name: table[column.name] for column in columns}
+        footer = self._footers.get(shard.files[0])
+        group = footer.row_group(block)
+        leaves = _leaves(footer, columns)
+        chunks = [(group.column(i), column) for i, column in leaves.items()]
+        repeating = [column.name for chunk, column in chunks if _is_repeating(chunk, column)]
+        max_bytes = _part_bytes(self.options)
+        size = group.num_rows * sum(column.width for column in columns) + _cell_bytes(group, leaves)
+        cost = size + sum(_decoding_bytes(chunk, column) for chunk, column in chunks)
+        may_grow = sum(_hidden_bytes(chunk, column) for chunk, column in chunks) > max_bytes
+        if size > max_bytes:
+            pages = sum(min(chunk.total_uncompressed_size, BLOCK_BYTES) for chunk, _ in chunks)
+            self.require_small(shard, block, min(size, pages - 8 * MIN_PART_BYTES))
+
+        with _open(self.storage, shard.files[0]) as source:
+            if isinstance(source, RangeFile) and size <= max_bytes:
+                _fetch_together(source, [chunk for chunk, _ in chunks])
+            buffer_size = max(max_bytes // len(chunks), 1 << 16) if size > max_bytes else 0
+            reader = open_parquet(source, metadata=footer, read_dictionary=repeating, buffer_size=buffer_size).reader
+            if cost <= max_bytes and not may_grow:
+                batches = iter([reader.read_row_group(block, column_indices=[*leaves], use_threads=False)])
+            else:
+                max_rows = max(1, group.num_rows * max_bytes // cost)
+                batches = _batches(reader, block, [*leaves], PROBED_ROWS if may_grow else max_rows, max_rows, max_bytes)
+            for batch in batches:
+                for part in _in_parts(batch, max_bytes) if repeating else [batch]:
+                    yield {column.name: part[column.name] for column in columns}
 
 
-def _footer(storage: Storage, file: DataFile) -> pa.parquet.FileMetaData:
-    reader = pa.parquet.ParquetReader()
-    with RangeFile(storage, file) if file.is_remote else pa.OSFile(file.path) as source:
-        reader.open(source)
-        return reader.metadata
+def _batches(reader: Any, block: int, leaves: list[int], first_rows: int, max_rows: int, max_bytes: int) -> Iterator[Any]:
+    """Yield a row group in batches, each as long as the size of the rows before it allows."""
+    for batch in reader.iter_batches(min(first_rows, max_rows), [block], leaves, use_threads=False):
+        fitting = len(batch) * max_bytes // max(batch.get_total_buffer_size(), 1)
+        reader.set_batch_size(max(min(PROBED_ROWS, max_rows), min(fitting, max_rows, 64 * len(batch))))
+        yield batch
 
 
-def _leaves(footer: pa.parquet.FileMetaData, columns: Sequence[FileColumn]) -> list[int]:
-    """Return the numbers of the file's flat columns that belong to these columns."""
-    names = {column.name for column in columns}
-    leaves = [footer.schema.column(i) for i in range(footer.num_columns)]
-    return [
-        i
-        for i, leaf in enumerate(leaves)
-        if (leaf.path in names if leaf.path == leaf.name else any(leaf.path.startswith(f"{name}.") for name in names))
-    ]
+def _fetch_together(source: RangeFile, chunks: Sequence[Any]) -> None:
+    """Fetch column chunks by one request, unless they lie far apart."""
+    starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]
+    sizes = [chunk.total_compressed_size for chunk in chunks]
+    stop = max((start + size for start, size in zip(starts, sizes, strict=True)), default=0)
+    if chunks and stop - min(starts) <= 2 * sum(sizes):
+        source.hold(min(starts), stop)
+
+
+def _cell_bytes(group: Any, leaves: dict[int, FileColumn]) -> int:
+    """Return the bytes of a row group's cells of varying size. For texts it is a lower bound."""
+    size = 0
+    for i, column in leaves.items():
+        if column.kind not in ("numbers", "nullable"):
+            chunk = group.column(i)
+            has_numbers = column.dtype is not None
+            size += chunk.num_values * column.dtype.itemsize if has_numbers else chunk.total_uncompressed_size
+    return size
+
+
+def _decoding_bytes(chunk: Any, column: FileColumn) -> int:
+    """Return about the memory that decoding a column chunk takes beside its result."""
+    if column.kind == "object":
+        return int(OBJECT_BYTES * chunk.num_values)
+    return int(LEVEL_BYTES * chunk.num_values) if column.kind == "list" or column.shape else 0
+
+
+def _is_repeating(chunk: Any, column: FileColumn) -> bool:
+    """Return whether a column chunk is read as a dictionary; see _SHORT."""
+    is_flat = column.kind in ("text", "bytes") and chunk.physical_type == "BYTE_ARRAY"
+    return bool(is_flat and chunk.has_dictionary_page and chunk.total_uncompressed_size < _SHORT * chunk.num_values)
+
+
+def _hidden_bytes(chunk: Any, column: FileColumn) -> int:
+    """Return the most that a column chunk can grow to if its cells refer to a dictionary or to their neighbors; else 0."""
+    if column.kind == "numbers" or not chunk.physical_type.endswith("BYTE_ARRAY") or _is_repeating(chunk, column):
+        return 0
+    if chunk.has_dictionary_page:
+        data_bytes = chunk.total_compressed_size - (chunk.data_page_offset - chunk.dictionary_page_offset)
+        refers = data_bytes < _SHORT * chunk.num_values  # else the writer has given up on its dictionary
+    else:
+        refers = not {"DELTA_BYTE_ARRAY", "PLAIN_DICTIONARY", "RLE_DICTIONARY"}.isdisjoint(chunk.encodings)
+    return int(chunk.num_values * chunk.total_uncompressed_size) if refers else 0
+
+
+def _schema(footer: pa.parquet.FileMetaData) -> pa.parquet.ParquetSchema:
+    """Return a footer's schema. `footer.schema` would make a reference cycle, which keeps the footer until a collection."""
+    return pa.parquet.ParquetSchema(footer)
+
+
+def _leaves(footer: pa.parquet.FileMetaData, columns: Sequence[FileColumn]) -> dict[int, FileColumn]:
+    """Return the file's flat columns that belong to these columns: by the number of each, the column that it belongs to."""
+    by_name = {column.name: column for column in columns}
+    schema = _schema(footer)
+    leaves = {}
+    for i in range(footer.num_columns if columns else 0):
+        leaf = schema.column(i)
+        name = leaf.path
+        if name != leaf.name:
+            name = name.rpartition(".")[0]
+            while name not in by_name and "." in name:
+                name = name.rpartition(".")[0]
+        if name in by_name:
+            leaves[i] = by_name[name]
+    return leaves
 
 
 class ArrowFiles(FileFormat):
@@ -104,7 +295,9 @@ class ArrowFiles(FileFormat):
     before it.
     """
 
-    name, suffixes, compresses_cells = "Arrow", (".arrow", ".arrows", ".feather", ".ipc"), True
+    name = "Arrow"
+    suffixes = (".arrow", ".arrows", ".feather", ".ipc")
+    compresses_cells = True
 
     def _source(self, file: DataFile, mapped: bool) -> pa.NativeFile:
         if file.is_remote:
@@ -113,38 +306,62 @@ class ArrowFiles(FileFormat):
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
-        rows, sizes, offsets = [], [], []
+        rows = []
+        sizes = []
         with self._source(shard.files[0], mapped=True) as source:
-            is_file = source.read(6) == b"ARROW1"
-            source.seek(0)
-            reader = (pa.ipc.open_file if is_file else pa.ipc.open_stream)(source, options=_one_thread())
-            columns = of_schema(reader.schema)
-            offsets.append(source.tell())
-            for batch in map(reader.get_batch, range(reader.num_record_batches)) if is_file else reader:
+            is_file = _is_ipc_file(source)
+            schema, _ = open_ipc(source)
+            columns = of_schema(schema)
+            _, batches = open_ipc(source, [i for i, name in enumerate(schema.names) if self.options.wants(name)])
+            offsets = [source.tell()]
+            doubtful = _needing_gaps(columns, self.options)
+            incomplete: set[str] = set()
+            for batch in batches:
+                incomplete.update(column.name for column in doubtful if has_gaps(batch[column.name]))
                 rows.append(batch.num_rows)
-                sizes.append(sum(batch[name].nbytes for name in batch.schema.names if self.options.wants(name)))
+                sizes.append(batch.nbytes)
                 offsets.append(source.tell())
-        if not is_file and "dictionary<" in str(reader.schema.types):
+        columns = _marked(columns, incomplete)
+        if not is_file and "dictionary<" in str(schema.types):
             return FileShard(shard.files, columns, [sum(rows)], [sum(sizes)], ())
         return FileShard(shard.files, columns, rows, sizes, None if is_file else offsets)
 
-    def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
+    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
         """See FileFormat."""
-        with self._source(shard.files[0], mapped=False) as source:
+        names = [column.name for column in columns]
+        for stored in self._batches(shard, block, set(names)):
+            batch = stored.select(names)
+            batch.validate()
+            for values in batch.columns:
+                require_valid(values)  # offsets come from the file as they are
+            for part in _in_parts(batch, _part_bytes(self.options)):
+                if len(names) == len(shard.columns):
+                    yield {name: part[name] for name in names}
+                else:  # a view would keep the other columns in memory
+                    yield {name: pa.concat_arrays([part[name]]) for name in names}
+
+    def _batches(self, shard: FileShard, block: int, names: set[str]) -> Iterator[pa.RecordBatch]:
+        """Yield the record batches of a block, with at least these columns."""
+        (file,) = shard.files
+        is_local_subset = len(names) < len(shard.columns) and not file.is_remote  # each column would be a request
+        with self._source(file, mapped=False) as source:
+            fields = [i for i, name in enumerate(open_ipc(source)[0].names) if name in names] if is_local_subset else []
             if shard.layout is None:
-                batch = pa.ipc.open_file(source, options=_one_thread()).get_batch(block)
+                yield pa.ipc.open_file(source, options=_ipc_options(fields)).get_batch(block)
             elif not shard.layout:
-                batch = pa.ipc.open_stream(source, options=_one_thread()).read_all()
+                yield from open_ipc(source, fields)[1]
             else:
-                schema = pa.ipc.open_stream(source).schema
-                batch = pa.ipc.read_record_batch(
-                    pa.py_buffer(self.storage.read(shard.files[0], *shard.layout[block : block + 2])), schema
-                )
-        batch = batch.select([column.name for column in columns])
-        batch.validate(full=True)  # offsets come from the file as they are
-        self.require_small(shard, block, _expanded_size(batch))
-        return {column.name: batch[column.name] for column in columns}
+                schema, _ = open_ipc(source)
+                yield pa.ipc.read_record_batch(pa.py_buffer(self.storage.read(file, *shard.layout[block : block + 2])), schema)
 
 
-def _one_thread() -> pa.ipc.IpcReadOptions:
-    return pa.ipc.IpcReadOptions(use_threads=False)
+def _is_ipc_file(source: Any) -> bool:
+    """Return whether a file has Arrow's file format, and rewind it."""
+    source.seek(0)
+    magic = source.read(6)
+    source.seek(0)
+    return bool(magic == b"ARROW1")
+
+
+def _ipc_options(fields: Sequence[int]) -> pa.ipc.IpcReadOptions:
+    return pa.ipc.IpcReadOptions(use_threads=False, included_fields=[*fields])
