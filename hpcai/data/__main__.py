@@ -14,8 +14,7 @@ import argparse
 import contextlib
 import functools
 import sys
-import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,7 +28,9 @@ from hpcai.data.tokenizer import bpe
 from hpcai.errors import DataError, UsageError
 
 if TYPE_CHECKING:
-    from hpcai.data.loading.loader import Loader
+    from hpcai.data.loading.feed import Feed
+    from hpcai.data.loading.index import SourceIndex
+    from hpcai.data.loading.listing import Listing
     from hpcai.data.loading.writing import Tokenizing
 
 PROGRAM = "hpcai.data"
@@ -53,54 +54,85 @@ def _run(comm: Communicator, arguments: Sequence[str]) -> None:
     ACTIONS[options.action](options, comm)
 
 
-def _open(options: argparse.Namespace, comm: Communicator, skip_broken: bool) -> dict[str | None, Loader]:
-    """Return a loader for each split of the source, or for all of it under the key None. Collective."""
-    from hpcai.data.loading.loader import loader, splits_of
+def _open(options: argparse.Namespace, comm: Communicator, skip_broken: bool) -> dict[str, Feed]:
+    """Return a feed for each split of the source, or one for "all". They are read one after the other. Collective."""
+    from hpcai.data.loading import listing, media
+    from hpcai.data.loading.feed import Feed
+    from hpcai.data.loading.formats.format import ReadOptions
+    from hpcai.data.loading.index import build_splits
+    from hpcai.data.loading.loader import memory_limit
+    from hpcai.data.loading.ranks import CommunicatorRanks
+    from hpcai.data.loading.storage import Storage
 
-    columns = options.columns.split(",") if options.columns else None
-    settings = {"columns": columns, "memory": options.memory, "context": options.context, "token_dtype": options.token_dtype}
-    splits = [options.split] if options.split else comm.on_root(lambda: splits_of(options.source, options.context))
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "skipped ")  # the actions report in their own way
-        loaders = {
-            split: loader(options.source, 1, comm, split=split, skip_broken=skip_broken, **settings) for split in splits or [None]
-        }
-    for opened in loaders.values() if "other" in loaders else ():
-        opened.feed.index.left_out = [line for line in opened.feed.index.left_out if "mark no split" not in line]
-    return loaders
+    ranks = CommunicatorRanks(comm)
+    limit = memory_limit(options.memory, ranks)
+    reading = ReadOptions(
+        limit // 2,
+        columns=tuple(dict.fromkeys(options.columns.split(","))) if options.columns else None,
+        context=options.context,
+        token_dtype=options.token_dtype,
+        skip_broken=skip_broken,
+        verify=options.action == "verify",
+    )
+    notes = []
+
+    def choose(source: Listing) -> Sequence[str | None]:
+        if options.action == "inspect" and source.left_out[listing.NOTES]:
+            notes.append(f"skipped {listing.describe(source.left_out[listing.NOTES], listing.NOTES)}")
+        return _splits_to_read(options, source)
+
+    indexes = build_splits(listing.places_of(options.source), reading, Storage(), ranks, choose)
+    next(iter(indexes.values())).left_out += notes
+    ranks.on_all(lambda: media.require_for([column for index in indexes.values() for column in index.columns]))
+    return {split: Feed(index, ranks, limit, True) for split, index in indexes.items()}
+
+
+def _splits_to_read(options: argparse.Namespace, source: Listing) -> Sequence[str | None]:
+    if options.split:
+        return [options.split]
+    divides_anew = options.action == "shard" and options.test and len(source.named_splits) == 1
+    if divides_anew or source.named_splits in ([], ["train"]):
+        return [None]
+    return source.splits
 
 
 def _inspect(options: argparse.Namespace, comm: Communicator) -> None:
-    for split, loader in _open(options, comm, skip_broken=False).items():
-        if comm.rank != 0:
-            continue
-        index = loader.feed.index
-        files = [file for shard in index.shards for file in shard.files]
-        blocks = max(1, round(len(index.rows) * loader.window / loader.samples))
-        held = f"cached on {counted(comm.size, 'rank')}, and shuffled as a whole"
-        if not loader.cached:
-            held = f"streamed; {counted(loader.window, 'sample')} of {counted(blocks, 'random block')} are shuffled together"
-        lines = [
-            f"{printable(options.source)}{f', {split}' * bool(split)}: {counted(loader.samples, 'sample')}",
-            f"  files    {index.format.name}, {counted(len(files), 'file')}, {in_bytes(sum(file.size for file in files))}",
-            f"  blocks   {len(index.rows):,}, the largest of {counted(int(index.rows.max()), 'sample')}",
-            f"  memory   about {in_bytes(index.size)}; with {in_bytes(loader.feed.memory)} a rank {held}",
-            *(f"  column   {printable(name)}: {about}" for name, about in [*loader.columns.items()][:LISTED]),
-            *[f"  and {counted(len(loader.columns) - LISTED, 'more column')}"] * (len(loader.columns) > LISTED),
-            *[f"  classes  {name_list(loader.classes)}"] * bool(loader.classes),
-        ]
-        print(*lines, *(f"  {warning}" for warning in index.warnings), sep="\n")
+    for feed in _open(options, comm, skip_broken=False).values():
+        if comm.rank == 0:
+            print(*_description(feed), sep="\n  ")
+
+
+def _description(feed: Feed) -> Iterator[str]:
+    index = feed.index
+    sizes = [file.size for shard in index.shards for file in shard.files]
+    held = f"cached on {counted(feed.ranks.size, 'rank')}, and shuffled as a whole"
+    if not feed.caches:
+        window = feed.default_window()
+        blocks = max(1, round(len(index.rows) * window / index.samples))
+        held = f"streamed; {counted(window, 'sample')} of {counted(blocks, 'random block')} are shuffled together"
+    yield f"{printable(index.name)}: {counted(index.samples, 'sample')}"
+    yield f"files    {index.format.name}, {counted(len(sizes), 'file')}, {in_bytes(sum(sizes))}"
+    yield f"blocks   {len(index.rows):,}, the largest of {counted(int(index.rows.max()), 'sample')}"
+    yield f"memory   about {in_bytes(index.size)}; with {in_bytes(feed.memory)} a rank {held}"
+    for column in index.columns[:LISTED]:
+        yield f"column   {printable(column.name)}: {column}"
+    if len(index.columns) > LISTED:
+        yield f"and {counted(len(index.columns) - LISTED, 'more column')}"
+    if classes := next((column.classes for column in index.columns if column.classes), None):
+        yield f"classes  {name_list([*classes])}"
+    yield from index.warnings
 
 
 def _verify(options: argparse.Namespace, comm: Communicator) -> None:
     from hpcai.data.loading.index import count_broken
     from hpcai.data.loading.survey import find_broken
 
-    broken, samples = [], 0
-    for loader in _open(options, comm, skip_broken=True).values():
-        broken += [*loader.feed.index.broken, *find_broken(loader.feed.index, loader.feed.ranks)[0]]
-        samples += loader.samples
-        for warning in loader.feed.index.left_out if comm.rank == 0 else ():
+    broken = []
+    samples = 0
+    for feed in _open(options, comm, skip_broken=True).values():
+        broken += [*feed.index.broken, *find_broken(feed.index, feed.ranks)[0]]
+        samples += feed.index.samples
+        for warning in feed.index.left_out if comm.rank == 0 else ():
             log.warn(warning)
     if comm.rank == 0:
         lines = [printable(f"{part.place}: {part.reason}") for part in broken[:LISTED]]
@@ -113,10 +145,11 @@ def _shard(options: argparse.Namespace, comm: Communicator) -> None:
     from hpcai.data.loading.survey import intact
     from hpcai.data.loading.writing import write
 
-    feeds, skipped = {}, list[str]()
-    for split, loader in _open(options, comm, options.skip_broken).items():
-        feeds["train" if split in (None, "all") else str(split)] = intact(loader.feed, skipped)
-        tokenizing = comm.on_all(functools.partial(_tokenizing, options, loader))
+    feeds = {}
+    skipped: list[str] = []
+    for split, feed in _open(options, comm, options.skip_broken).items():
+        feeds["train" if split == "all" else split] = intact(feed, skipped)
+        tokenizing = comm.on_all(functools.partial(_tokenizing, options, feed.index))
     if options.test and [*feeds] != ["train"]:
         raise UsageError(f"--test: expected a source without splits, got {name_list([*feeds])}; give --split train")
     size = int(options.megabytes * 1e6)
@@ -129,15 +162,17 @@ def _shard(options: argparse.Namespace, comm: Communicator) -> None:
             print(f"{printable(options.folder)}, {split}: {amount} in {counted(files, 'file')}")
 
 
-def _tokenizing(options: argparse.Namespace, loader: Loader) -> Tokenizing | None:
+def _tokenizing(options: argparse.Namespace, index: SourceIndex) -> Tokenizing | None:
     from hpcai.data.loading.writing import Tokenizing
 
     if options.tokenizer is None:
         if options.end_token is not None:
             raise UsageError("--end-token is for --tokenizer; give both, or neither")
         return None
-    if [*loader.columns.values()] != ["text"]:
-        raise UsageError(f"--tokenizer: expected one column of text, got {name_list([*loader.columns])}; name it with --columns")
+    columns = [column for column in index.columns if options.columns or column not in index.partitions]
+    if [column.kind for column in columns] != ["text"]:
+        names = name_list([column.name for column in columns])
+        raise UsageError(f"--tokenizer: expected one column of text, got {names}; name it with --columns")
     tokens = text.of_file(Path(options.tokenizer))
     if options.end_token is None and len(tokens.special) != 1:
         raise UsageError(
@@ -201,7 +236,7 @@ def _parser() -> Parser:
         metavar="N",
         help="the token after each text (default: the tokenizer's only special token)",
     )
-    bpe.add_arguments(action("tokenizer", "train a byte-level BPE tokenizer on text files"))
+    bpe.add_arguments(action("tokenizer", "train a byte-level BPE tokenizer on text files, or on a column of texts"))
     return parser
 
 

@@ -2,39 +2,38 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import functools
 import itertools
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import xxhash
 
+from hpcai.core import progress
 from hpcai.core.text import counted, did_you_mean, name_list, one_line, printable
 from hpcai.core.xp import Array
+from hpcai.data.loading import changes, partitions, records
 from hpcai.data.loading import columns as forms
-from hpcai.data.loading import listing
 from hpcai.data.loading.columns import FileColumn, MissingValues, Rows
-from hpcai.data.loading.formats import table
 from hpcai.data.loading.formats.format import FileFormat, FileShard, ReadOptions
+from hpcai.data.loading.formats.mds import Mds
+from hpcai.data.loading.listing import Listing, each_split
 from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.data.loading.shard_list import ShardList
-from hpcai.data.loading.storage import DataFile, Storage
+from hpcai.data.loading.splits import ALL
+from hpcai.data.loading.storage import Storage
 from hpcai.errors import DataError, HpcaiError, UsageError
 
 T = TypeVar("T")
 
-ROUND_BYTES, ROUND_SHARDS = 1 << 30, 4096
-"""The most that a rank scans between two meetings of all ranks, so that none waits long enough to count as stalled."""
-
 NAMED_BROKEN = 3
 """The number of broken parts that a warning names."""
-
-_NOTES = (".txt", ".json", ".csv", ".md", ".xml", ".db", ".ini")
 
 REMOTE_THREADS = 8
 """The requests that a rank has under way at a time to a URL."""
@@ -54,17 +53,20 @@ class Broken(NamedTuple):
 
 def count_broken(broken: Sequence[tuple[str, str, int | None]], samples: int) -> str:
     """Return in words how many of these samples the broken parts hold."""
-    missing, uncounted = sum(count or 0 for _, _, count in broken), sum(count is None for _, _, count in broken)
-    parts = [f"{missing:,} of {counted(samples, 'sample')}"] * bool(missing)
-    return " and ".join(parts + [f"{counted(uncounted, 'file')} whose samples cannot be counted"] * bool(uncounted))
+    parts = []
+    if missing := sum(count or 0 for _, _, count in broken):
+        parts.append(f"{missing:,} of {counted(samples, 'sample')}")
+    if uncounted := sum(count is None for _, _, count in broken):
+        parts.append(f"{counted(uncounted, 'file')} whose samples cannot be counted")
+    return " and ".join(parts)
 
 
 def describe_broken(broken: Sequence[tuple[str, str, int | None]], samples: int) -> str:
     """Return the warning about the parts that were left out of this many samples."""
     named = "; ".join(printable(f"{place}: {reason}") for place, reason, _ in broken[:NAMED_BROKEN])
-    return f"skipped {count_broken(broken, samples)}: {named}" + f"; and {len(broken) - NAMED_BROKEN:,} more" * (
-        len(broken) > NAMED_BROKEN
-    )
+    if len(broken) > NAMED_BROKEN:
+        named += f"; and {len(broken) - NAMED_BROKEN:,} more"
+    return f"skipped {count_broken(broken, samples)}: {named}"
 
 
 @dataclasses.dataclass
@@ -73,9 +75,11 @@ class SourceIndex:
 
     shard_numbers, block_numbers: the block's shard, and its number there. rows, sizes: its samples, and about their bytes in
     memory. broken: the shards and lines that are left out. left_out: warnings about other files.
+    partitions: those of the columns that the names of folders hold. checksums: of each shard, 0 for none; see changes.py.
     kept, kept_starts: the rows that count in those blocks in which not all do, and where each block's begin; see `subset`.
-    fingerprint: a hash of the files' names and sizes and of the blocks' lengths. digest: a hash of the files' content. Both stay
-    if the files move together to another folder or URL.
+    original_starts: for a subset, where each block begins in the whole index.
+    fingerprint: a hash of the files' names and sizes and of the blocks' lengths. digest: a hash of the checksums. Both stay if
+    the files move together to another folder or URL.
     """
 
     name: str
@@ -88,9 +92,11 @@ class SourceIndex:
     sizes: Array
     broken: list[Broken]
     left_out: list[str]
-    digest: str = ""
+    partitions: tuple[FileColumn, ...]
+    checksums: Array
     kept: Array = dataclasses.field(default_factory=lambda: np.empty(0, np.int64))
     kept_starts: Array = dataclasses.field(default_factory=lambda: np.empty(0, np.int64))
+    original_starts: Array | None = None
 
     def __post_init__(self) -> None:
         self.starts = np.concatenate([[0], np.cumsum(self.rows)])
@@ -101,11 +107,12 @@ class SourceIndex:
             raise DataError(f"{self.name}: expected at least one sample{context}, got none{reason}")
         files = "\0".join(f"{file.name}\0{file.size}" for shard in self.shards for file in shard.files)
         self.fingerprint = str(xxhash.xxh3_64(os.fsencode(files) + self.rows.astype("<i8").tobytes()).hexdigest())
+        self.digest = str(xxhash.xxh3_64(self.checksums.astype("<u8").tobytes()).hexdigest())
 
     @property
     def warnings(self) -> list[str]:
         """The warnings about the files and lines that the index leaves out."""
-        return self.left_out + [describe_broken(self.broken, self.samples)] * bool(self.broken)
+        return [*self.left_out, describe_broken(self.broken, self.samples)] if self.broken else [*self.left_out]
 
     def read(self, block: int) -> Iterator[Rows | Broken]:
         """Yield a block's rows in parts; a Broken ends them. Raises: StorageError, and DataError for values that don't fit."""
@@ -125,23 +132,32 @@ class SourceIndex:
                 raise
 
         while (part := _attempt(self.format.storage, place, next_part, int(self.rows[block]))) is not None:
+            self._require_unchanged(block, part.reason if isinstance(part, Broken) else "")
             yield part
             if isinstance(part, Broken):
                 return
             done += 1
 
+    def _require_unchanged(self, block: int, symptom: str) -> None:
+        number = int(self.shard_numbers[block])
+        shard = self.shards[number]
+        budget = changes.budget_of(len(self.shards))
+        for file in [shard.files[self.block_numbers[block]]] if self.format.splits_by_folder else shard.files:
+            changes.require_unchanged(self.format.storage, shard, file, int(self.checksums[number]), budget, symptom)
+
     def _parts(self, shard: FileShard, number: int, kept: Array) -> Iterator[Rows]:
         present = {column.name for column in shard.columns}
         expected = shard.rows[number]
         stop = 0
-        for values in self.format.read_parts(shard, number, [column for column in self.columns if column.name in present]):
+        stored = [column for column in self.columns if column.name in present]
+        for values in self.format.read_parts(shard, number, stored) if stored else [{}]:
             (count,) = {len(cells) for cells in values.values()} or {expected}
             start = stop
             stop += count
-            if stop > expected:
+            if stop > expected or (stop < expected and not self.format.streams_blocks):
                 break
-            values |= {column.name: [None] * count for column in self.columns if column.name not in values}
-            rows = {column.name: forms.held(column, values[column.name]) for column in self.columns}
+            values |= {column.name: partitions.cells_of(shard.files[0], column, count) for column in self.partitions}
+            rows = forms.held_rows(self.columns, values, count)
             yield forms.taken(rows, kept[(start <= kept) & (kept < stop)] - start) if len(kept) else rows
         if stop != expected:
             raise ValueError(f"expected {counted(expected, 'sample')}, as at the start, got {stop:,}")
@@ -174,6 +190,16 @@ class SourceIndex:
         rows[blocks] = self.rows[blocks]
         return self._narrowed(rows, lambda block: np.arange(rows[block]))
 
+    def original_numbers(self, samples: Array) -> Array:
+        """Return the numbers that these samples of a subset have in the whole index."""
+        if self.original_starts is None:
+            return samples
+        blocks = np.searchsorted(self.starts, samples, "right") - 1
+        rows = samples - self.starts[blocks]
+        is_partial = self.kept_starts[blocks] < self.kept_starts[blocks + 1]
+        rows[is_partial] = self.kept[(self.kept_starts[blocks] + rows)[is_partial]]
+        return self.original_starts[blocks] + rows
+
     def _narrowed(self, rows: Array, choose: Callable[[int], Array]) -> SourceIndex:
         """Return the index with these numbers of samples by block. choose: gives those of a block that loses some."""
         blocks = np.flatnonzero(rows)
@@ -189,6 +215,7 @@ class SourceIndex:
             block_numbers=self.block_numbers[blocks],
             rows=rows[blocks],
             sizes=np.ceil(self.sizes * (rows / self.rows)).astype(np.int64)[blocks],
+            original_starts=(self.starts if self.original_starts is None else self.original_starts)[blocks],
             kept=np.concatenate(kept),
             kept_starts=np.cumsum([len(own) for own in kept]),
         )
@@ -213,54 +240,183 @@ def _attempt(storage: Storage, place: Callable[[], str], work: Callable[[], T], 
 
 
 def build(places: Sequence[str], options: ReadOptions, storage: Storage, ranks: LoaderRanks) -> SourceIndex:
-    """Return the index of a source, of which each node holds one copy. Collective.
+    """Return the index of the split that the options name. See `build_splits`."""
+    (index,) = build_splits(places, options, storage, ranks, lambda listing: [options.split]).values()
+    return index
 
-    Rank 0 lists the files, each rank scans a part of them, and rank 0 joins the results. Raises: UsageError, DataError, on all
-    ranks.
+
+def build_splits(
+    places: Sequence[str],
+    options: ReadOptions,
+    storage: Storage,
+    ranks: LoaderRanks,
+    choose: Callable[[Listing], Sequence[str | None]] = each_split,
+) -> dict[str, SourceIndex]:
+    """Return an index for each of "train", "test" and "validation" that a source has, or else one for "all". Collective.
+
+    Rank 0 lists the files once, each rank scans a part of them, and rank 0 joins the results. Each node holds one copy.
+    The first index has the warnings about the source as a whole.
+
+    choose: gives the splits to index, on rank 0.
+    Raises: UsageError, DataError, on all ranks.
     """
-    name = places[0] + f" and {len(places) - 1:,} more" * (len(places) > 1)
-
-    def listed() -> tuple[type[FileFormat], ShardList, int, list[str]]:
-        all_files = listing.list_files(places, storage)
-        form, files = table.choose(all_files, options, name)
-        chosen = listing.of_split(files, options.split, name)
-        paths = {file.path for file in files}
-        others = [file for file in all_files if file.path not in paths]
-        shards = form(storage, options).shards(chosen, files + others)
-        mean_bytes = sum(file.size for shard in shards for file in shard.files) // len(shards)
-        return form, ShardList.of(shards), mean_bytes, _left_out(form, files, others, options)
-
-    form, unscanned, mean_bytes, left_out = ranks.share(listed)
-    name += f", {options.split}" * bool(options.split)
-    reader = form(storage, options)
-    outcomes = unscanned if unscanned[0].rows else _scanned(reader, unscanned, mean_bytes, ranks)
-    return ranks.share(lambda: _joined(name, reader, list(outcomes), left_out))
+    listing: Any = ranks.on_all(lambda: Listing(places, options, storage) if ranks.rank == 0 else None, "listing the files")
+    form, splits = ranks.on_root(lambda: (listing.form, choose(listing)))
+    indexes = {split or ALL: _build_split(listing, form(storage, options._replace(split=split)), ranks) for split in splits}
+    first = next(iter(indexes.values()))
+    copies = _copies(list(indexes.values()), ranks)
+    first.left_out = ranks.on_root(lambda: [*listing.warnings(splits), *copies])
+    return indexes
 
 
-def build_splits(places: Sequence[str], options: ReadOptions, storage: Storage, ranks: LoaderRanks) -> dict[str, SourceIndex]:
-    """Return an index for each of "train", "test" and "validation" that a source has, or else one for "all". As `build`."""
-
-    def present() -> list[str]:
-        marked = {file.split for file in table.choose(listing.list_files(places, storage), options, places[0])[1]}
-        return [split for split in listing.CHOICES if split in marked] or [listing.ALL]
-
-    return {split: build(places, options._replace(split=split), storage, ranks) for split in ranks.on_root(present)}
-
-
-def _joined(name: str, reader: FileFormat, outcomes: list[FileShard | Broken], left_out: list[str]) -> SourceIndex:
-    """Return the index of scanned shards. Raises: UsageError, DataError."""
-    shards = [shard for shard in outcomes if isinstance(shard, FileShard) and any(shard.rows)]
-    counts = np.array([len(shard.rows) for shard in shards], np.int64)
-    rows, sizes = (np.fromiter(itertools.chain.from_iterable(shard[field] for shard in shards), np.int64) for field in (2, 3))
-    shard_numbers = np.repeat(np.arange(len(shards)), counts)
-    block_numbers = np.arange(len(rows)) - np.repeat(np.cumsum(counts) - counts, counts)
-    arrays = (array[rows > 0] for array in (shard_numbers, block_numbers, rows, np.maximum(sizes, rows)))
+def _build_split(listing: Listing, reader: FileFormat, ranks: LoaderRanks) -> SourceIndex:
+    """Return the index of the reader's split. Collective. Only rank 0 has the listing and the lists of shards."""
+    outcomes = ranks.on_all(lambda: _unscanned(listing, reader) if ranks.rank == 0 else [])
+    if not reader.splits_by_folder:
+        missing = [outcome for outcome in outcomes if isinstance(outcome, Broken)]
+        scanned = _scanned(reader, [outcome for outcome in outcomes if isinstance(outcome, FileShard)], ranks)
+        outcomes = ranks.on_all(lambda: [*missing, *(_as_recorded(listing, reader, outcome) for outcome in scanned)])
+    shards = [outcome for outcome in outcomes if isinstance(outcome, FileShard)]
     broken = [outcome for outcome in outcomes if isinstance(outcome, Broken)]
-    scanned = (outcome for outcome in outcomes if isinstance(outcome, FileShard))
-    broken += [Broken(shard.files[0].path, reason, 1) for shard in scanned for reason in shard.skipped]
-    columns = _columns(reader, shards, name)
-    packed = ShardList.of(shard._replace(sizes=()) for shard in shards)
-    index = SourceIndex(name, reader, packed, columns, *arrays, broken, left_out)  # type: ignore[call-arg, arg-type]
+    broken += [Broken(shard.files[0].path, reason, 1) for shard in shards for reason in shard.skipped]
+    shards = [shard for shard in shards if any(shard.rows)]
+    checksums = _checksums(reader, shards, ranks)
+    return ranks.share(lambda: _joined(listing, reader, shards, broken, checksums))
+
+
+def _skipped(reader: FileFormat, part: Broken) -> Broken:
+    """Return a broken part. Raises: DataError unless the options skip it."""
+    if not reader.options.skip_broken:
+        raise part.error()
+    return part
+
+
+def _unscanned(listing: Listing, reader: FileFormat) -> list[FileShard | Broken]:
+    """Return the missing files and the shards of the reader's split."""
+    files = listing.of_split(reader.options.split)
+    reasons = {} if isinstance(reader, Mds) else listing.missing  # its scan names a missing shard
+    missing = [_skipped(reader, Broken(file.path, reasons[file.name], None)) for file in files if file.name in reasons]
+    return [*missing, *reader.shards([file for file in files if file.name not in reasons], listing.files + listing.notes)]
+
+
+def _scanned(reader: FileFormat, shards: list[FileShard], ranks: LoaderRanks) -> list[FileShard | Broken]:
+    """Return each shard with its blocks. As `_on_shards`."""
+    variants: dict[tuple[FileColumn, ...], tuple[FileColumn, ...]] = {}
+
+    def compact(outcome: FileShard | Broken) -> FileShard | Broken:
+        if isinstance(outcome, Broken):
+            return _skipped(reader, outcome)
+        return outcome._replace(columns=variants.setdefault(outcome.columns, outcome.columns))
+
+    def scan(shard: FileShard) -> FileShard | Broken:
+        def work() -> FileShard:
+            records.require_stream_end(reader, shard.files[0])
+            return reader.scan(shard)
+
+        return compact(_attempt(reader.storage, lambda: " and ".join(file.path for file in shard.files), work, None))
+
+    return [compact(outcome) for outcome in _on_shards(scan, shards, ranks)]
+
+
+def _as_recorded(listing: Listing, reader: FileFormat, shard: FileShard | Broken) -> FileShard | Broken:
+    """Return a scanned shard, or a Broken if a record states another number of samples."""
+    if isinstance(shard, FileShard) and shard.files[0].name in listing.counts:
+        count, record = listing.counts[shard.files[0].name]
+        if count != sum(shard.rows):
+            reason = f"expected {counted(count, 'sample')}, as {record} says, got {sum(shard.rows):,}"
+            return _skipped(reader, Broken(shard.files[0].path, reason, None))
+    return shard
+
+
+def _on_shards(work: Callable[[FileShard], T], shards: list[FileShard], ranks: LoaderRanks) -> list[T]:
+    """Divide rank 0's shards among the ranks, and return the result of `work` for each on rank 0. Collective."""
+
+    def work_on(own: list[FileShard]) -> list[T]:
+        results = []
+        is_remote = any(shard.files[0].is_remote for shard in own)
+        pool = ThreadPoolExecutor(REMOTE_THREADS, "hpcai-scan")
+        try:
+            for result in pool.map(work, own) if is_remote else map(work, own):
+                results.append(result)
+                progress.advance()
+        finally:
+            pool.shutdown(cancel_futures=True)
+        return results
+
+    shared = shards if ranks.size == 1 else ranks.share(lambda: ShardList.of(shards))
+    own = [shared[number] for number in range(ranks.rank, len(shared), ranks.size)]
+    by_rank = ranks.gather_object(ranks.on_all(lambda: work_on(own), "scanning the files")) or []
+    return [by_rank[number % ranks.size][number // ranks.size] for number in range(len(shards))]
+
+
+def _checksums(reader: FileFormat, shards: list[FileShard], ranks: LoaderRanks) -> Array:
+    """Return the checksum of each shard, or 0 for one that gets none. As `_on_shards`."""
+    count = max(1, ranks.broadcast_object(len(shards)))
+    step = math.ceil(count / changes.FOLDER_SHARDS) if reader.splits_by_folder else 1
+    budget = changes.budget_of(count)
+    chosen = [FileShard(shard.files) for shard in shards[::step]]
+    checksums = np.zeros(len(shards), np.uint64)
+    checksums[::step] = _on_shards(lambda shard: changes.checksum(reader.storage, shard.files, budget), chosen, ranks)
+    return checksums
+
+
+def _copies(indexes: list[SourceIndex], ranks: LoaderRanks) -> list[str]:
+    """Return on rank 0 a warning about files that are copies of others. Collective.
+
+    Images and sounds are compared only to verify them, since that opens each one that has the size of another.
+    """
+    reader = indexes[0].format
+    shards = [shard for index in indexes for shard in index.shards] if ranks.rank == 0 and _may_compare(reader) else []
+    checksums: Iterable[int] = itertools.chain.from_iterable(index.checksums for index in indexes)
+    if reader.splits_by_folder and reader.options.verify:
+        sizes = collections.Counter(file.size for shard in shards for file in shard.files)
+        shards = [FileShard((file,)) for shard in shards for file in shard.files if sizes[file.size] > 1]
+        checksums = _on_shards(lambda shard: changes.checksum(reader.storage, shard.files, changes.SOURCE_BYTES), shards, ranks)
+    originals: dict[tuple[int, str], str] = {}
+    copies = []
+    for shard, checksum in zip(shards, checksums, strict=False):
+        file = shard.files[0]
+        original = originals.setdefault((int(checksum), str(partitions.texts_of(file))), file.path)
+        if original != file.path:
+            copies.append(f"{file.path} and {original}")
+    if not copies:
+        return []
+    return [printable(f"took {counted(len(copies), 'file')} with the same content as another, as {copies[0]}; samples repeat")]
+
+
+def _may_compare(reader: FileFormat) -> bool:
+    """Return whether equal checksums mean equal samples. They do not if the files of other columns are left out."""
+    if reader.splits_by_folder:
+        return reader.options.verify
+    return not (reader.skips_unwanted and (reader.options.columns or reader.options.ignore))
+
+
+def _joined(listing: Listing, reader: FileFormat, shards: list[FileShard], broken: list[Broken], checksums: Array) -> SourceIndex:
+    """Return the index of scanned shards. Raises: UsageError, DataError."""
+    name = f"{listing.name}, {reader.options.split}" if reader.options.split else listing.name
+    counts = np.array([len(shard.rows) for shard in shards], np.int64)
+    rows = np.fromiter(itertools.chain.from_iterable(shard.rows for shard in shards), np.int64)
+    sizes = np.fromiter(itertools.chain.from_iterable(shard.sizes for shard in shards), np.int64)
+    stored = {column.name for columns in {id(shard.columns): shard.columns for shard in shards}.values() for column in columns}
+    in_folders = [column for column in listing.partitions if column.name not in stored and not reader.skips_unwanted]
+    columns = _columns(reader, shards, name, in_folders)
+    in_folders = [column for column in in_folders if column in columns]
+    sizes += rows * sum(column.width for column in in_folders)
+    filled = rows > 0
+    index = SourceIndex(
+        name,
+        reader,
+        ShardList.of(shard._replace(sizes=()) for shard in shards),
+        columns,
+        shard_numbers=np.repeat(np.arange(len(shards)), counts)[filled],
+        block_numbers=(np.arange(len(rows)) - np.repeat(np.cumsum(counts) - counts, counts))[filled],
+        rows=rows[filled],
+        sizes=np.maximum(sizes, rows)[filled],
+        broken=broken,
+        left_out=[],
+        partitions=tuple(in_folders),
+        checksums=checksums,
+    )
     if not reader.streams_blocks:
         _require_small_blocks(index)
     if reader.compresses_cells and any(column.kind != "numbers" for column in columns):
@@ -268,40 +424,10 @@ def _joined(name: str, reader: FileFormat, outcomes: list[FileShard | Broken], l
     return index
 
 
-def _scanned(reader: FileFormat, shards: ShardList, mean_bytes: int, ranks: LoaderRanks) -> list[FileShard | Broken]:
-    """Return each shard with its blocks on rank 0, and nothing on the other ranks. Collective.
-
-    Raises: DataError for a broken shard, unless the options skip it.
-    """
-
-    def scan(shard: FileShard) -> FileShard | Broken:
-        outcome = _attempt(
-            reader.storage, lambda: " and ".join(file.path for file in shard.files), lambda: reader.scan(shard), None
-        )
-        if isinstance(outcome, Broken) and not reader.options.skip_broken:
-            raise outcome.error()
-        return outcome
-
-    def scan_all(own: list[FileShard]) -> list[FileShard | Broken]:
-        if not any(shard.files[0].is_remote for shard in own):
-            return [scan(shard) for shard in own]
-        with ThreadPoolExecutor(REMOTE_THREADS, "hpcai-scan") as pool:
-            return list(pool.map(scan, own))
-
-    step = ranks.size * max(REMOTE_THREADS, min(ROUND_SHARDS, ROUND_BYTES // max(mean_bytes, 1)))
-    outcomes: dict[int, FileShard | Broken] = {}
-    for start in range(0, len(shards), step):
-        numbers = range(len(shards))[start + ranks.rank : start + step : ranks.size]
-        own = ranks.on_all(functools.partial(scan_all, [shards[number] for number in numbers]))
-        for part in ranks.gather_object(dict(zip(numbers, own, strict=True))) or ():
-            outcomes.update(part)
-    return [outcomes[number] for number in sorted(outcomes)]
-
-
-def _columns(reader: FileFormat, shards: list[FileShard], name: str) -> tuple[FileColumn, ...]:
+def _columns(reader: FileFormat, shards: list[FileShard], name: str, in_folders: list[FileColumn]) -> tuple[FileColumn, ...]:
     """Return the columns to read, which hold the values of all shards. Raises: UsageError, DataError."""
     wanted, ignored = reader.options.columns, () if reader.skips_unwanted else reader.options.ignore
-    variants = {shard.columns: shard.files[0].path for shard in reversed(shards)}  # each with its first file
+    variants = {(*shard.columns, *in_folders): shard.files[0].path for shard in reversed(shards)}  # each with its first file
     merged: dict[str, tuple[FileColumn, str]] = {}
     for columns, path in reversed(variants.items()):
         for column in columns:
@@ -342,13 +468,3 @@ def _growth(index: SourceIndex) -> float:
 def _require_small_blocks(index: SourceIndex) -> None:
     block = int(index.sizes.argmax())
     index.format.require_small(index.shards[index.shard_numbers[block]], int(index.block_numbers[block]), index.sizes[block])
-
-
-def _left_out(form: type[FileFormat], files: list[DataFile], others: list[DataFile], options: ReadOptions) -> list[str]:
-    """Return warnings about files that a user may expect to be read. files: those of the format; others: the rest."""
-    unmarked = [file for file in files if not file.split and options.split == "train"]
-    strays = [file for file in others if form.splits_by_folder and "/" in file.name and not file.name.lower().endswith(_NOTES)]
-    groups = {"whose names mark no split": unmarked, f"that are no {form.name} of a known type": strays}
-    return [
-        f"skipped {counted(len(group), 'file')} {why}, as {printable(group[0].path)}" for why, group in groups.items() if group
-    ]

@@ -1,33 +1,41 @@
-"""Finds the files of a source, and those of one split such as "train" among them."""
+"""Accounts for every file of a source: it has samples of a split, or it is left out for a reason."""
 
 from __future__ import annotations
 
+import bisect
+import collections
+import fnmatch
+import glob
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from hpcai.core.text import name_list, short_repr
-from hpcai.data.loading.storage import DataFile, Storage, is_http
+from hpcai.core.text import counted, name_list, printable, short_repr
+from hpcai.data.loading import partitions, records
+from hpcai.data.loading.formats import folders, table
+from hpcai.data.loading.formats.format import FileFormat, ReadOptions, unpacked_name
+from hpcai.data.loading.formats.npy import Npy
+from hpcai.data.loading.splits import ALL, CHOICES, NAMED, OTHER, SPLITS, splits_named, with_splits
+from hpcai.data.loading.storage import DataFile, FoundFile, Storage, location
 from hpcai.errors import DataError, UsageError
-
-SPLITS = {"train": "train", "training": "train", "test": "test", "testing": "test"} | dict.fromkeys(
-    ("validation", "valid", "val", "dev", "eval", "evaluation"), "validation"
-)
-"""The words in the names of files and folders that mark a split, and the split's name."""
-
-OTHER, ALL = "other", "all"
-CHOICES = ("train", "test", "validation", OTHER, ALL)
-"""The splits that a user can name. "other" has the files without a split's word."""
 
 MAX_RANGE = 1_000_000
 """The most numbers in a range such as {000..999}."""
 
-_SPLIT = re.compile(rf"(?<![a-z])({'|'.join(SPLITS)})(?:set|data)?(?![a-z])", re.IGNORECASE)
-_OWN = re.compile(r"(^|/)(\.|_temporary/|__MACOSX/|cache-[0-9a-f]{16}[^/]*\.arrow$)")
-"""The files that programs keep for themselves, as macOS, Spark and Hugging Face's `datasets` do."""
+NAMED_FILES = 3
+"""The number of files that a message names for each reason."""
 
-_TABLE_LOG = re.compile(r"(^|/)(_delta_log/|metadata/[^/]*\.metadata\.json$)")
+NOTES = "of notes, metadata or caches"
+"""The only reason to leave files out that causes no warning."""
+
+_HIDDEN = re.compile(r"(?<=/)(\.[^/]*|(_temporary|__MACOSX)(?=/)|cache-[0-9a-f]{16}[^/]*\.arrow$)")
+"""The names that programs keep for themselves, as macOS, Spark and Hugging Face's `datasets` do."""
+
+_UNDERSCORED = re.compile(r"(?<=/)_[^/=]*((?=/)|\.(parquet|arrow|feather)$)")
+"""The names that pyarrow and Spark skip."""
+
+_TABLE_LOG = re.compile(r"(^|/)(_delta_log/|\.hoodie(/|$)|metadata/[^/]*\.metadata\.json$)")
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 
 
@@ -39,32 +47,251 @@ def places_of(source: Any) -> tuple[str, ...]:
     return tuple(os.fsdecode(member) for member in members)
 
 
-def list_files(places: Sequence[str], storage: Storage) -> list[DataFile]:
-    """Return the files of these places, in the order of the places and sorted within each. Raises: DataError."""
-    sizes: dict[str, int] = {}
+class Listing:
+    """The files of a source, which one rank lists once. Raises: UsageError, DataError.
+
+    Attributes:
+        name: the source, for messages.
+        form: its format; by default that of the files.
+        files: those with samples, each with its split; in the order of the places, and sorted within each.
+        left_out: all other files, by the reason.
+        notes: those of them that may be a format's records.
+        missing: by name, those of `files` that do not exist, each with the reason to expect it.
+        counts: by name, the samples of a file, and the record that states them.
+        partitions: the columns that the names of folders hold.
+    """
+
+    def __init__(self, places: Sequence[str], options: ReadOptions, storage: Storage, form: type[FileFormat] | None = None):
+        self.name = places[0] if len(places) == 1 else f"{places[0]} and {len(places) - 1:,} more"
+        self.left_out: dict[str, list[DataFile]] = collections.defaultdict(list)
+        self.missing: dict[str, str] = {}
+        self.counts: dict[str, tuple[int, str]] = {}
+        self._options = options
+        self._gaps: list[DataFile] = []
+        self._root, found = _find(places, storage)
+        self._places = {entry.path: place for place, entries in found for entry in entries}
+        self.files = [
+            DataFile(entry.path, location(entry.path)[len(self._root) :], entry.size, version=entry.version)
+            for _, entries in found
+            for entry in entries
+        ]
+        self._choose_format(storage, form)
+        self._drop_links({entry.path: entry.real for _, entries in found for entry in entries if entry.real})
+        if self.form.splits_by_folder:
+            self.files = folders.at_class_level(with_splits(self.files, by_folder=True))
+        else:
+            self._follow_records(storage)
+            self._drop_packed_copies()
+            self._follow_totals()
+            self.files = with_splits(self.files, by_folder=False)
+            self._gaps += self._asked_for(records.absent_by_number(self.files))
+        self.partitions = () if self.form.splits_by_folder else partitions.columns_of(self.files)
+
+    def _drop(self, reason: str, applies: Callable[[DataFile], object]) -> None:
+        kept: list[DataFile] = []
+        for file in self.files:
+            (self.left_out[reason] if applies(file) else kept).append(file)
+        self.files = kept
+
+    def _has_part(self, file: DataFile, pattern: re.Pattern[str]) -> bool:
+        """Return whether a file or one of its folders has such a name, and the user has not written that name."""
+        if not pattern.search(f"/{file.name}"):
+            return False
+        written = self._places[file.path].split("/")
+        start = len(os.path.commonprefix([written, location(file.path).split("/")]))  # noqa: RUF071
+        below = "/".join(["", *location(file.path).split("/")[start:]])
+        parts = (match[0] for match in pattern.finditer(below))
+        return any(not any(own[:1] == part[0] and fnmatch.fnmatchcase(part, own) for own in written[start:]) for part in parts)
+
+    def _choose_format(self, storage: Storage, form: type[FileFormat] | None) -> None:
+        if log := next((file for file in self.files if _TABLE_LOG.search(file.name)), None):
+            raise DataError(
+                f"{log.path} is the log of a Hudi, Delta or Iceberg table, whose folder keeps deleted rows too; "
+                "expected plain files: give the list of the table's present files"
+            )
+        self._drop("hidden", lambda file: self._has_part(file, _HIDDEN))
+        hidden = self.left_out.pop("hidden", [])
+        underscored = {file.path for file in self.files if self._has_part(file, _UNDERSCORED)}
+        if form is None:
+            form, own = table.choose(self.files, self._options, self.name, storage)
+        else:
+            own = [file for file in self.files if file.name.lower().endswith(form.suffixes) and not table.is_note(file, form)]
+        self.form = form
+        names = {file.name for file in own}
+        if self.form.splits_by_folder:  # a class may be named _silence_, so only copies are left out
+            underscored &= {file.path for file in own if re.sub("(?<![^/])_[^/]*/", "", file.name) in names}
+        if any(file.path not in underscored for file in own):
+            self._drop("whose name or folder begins with _", lambda file: file.path in underscored and file.name in names)
+            self._drop(NOTES, lambda file: file.path in underscored)
+        self._drop(NOTES, lambda file: file.name not in names and table.is_note(file, self.form))
+        self._drop(f"that are no {self.form.name} of a known type", lambda file: file.name not in names)
+        self.notes = [file for file in self.left_out[NOTES] if file.path not in underscored]
+        for file in hidden:
+            base = file.name.rpartition("/")[2].lower()
+            has_samples = base.endswith(self.form.suffixes) and not base.startswith(("._", "cache-"))
+            self.left_out["that are hidden or temporary" if has_samples else NOTES].append(file)
+
+    def _drop_links(self, reals: dict[str, str]) -> None:
+        """Keep one name of a file that has several by symbolic links, if possible its own. Each split keeps one."""
+        counts = collections.Counter(reals.values())
+        groups = collections.defaultdict(list)
+        for file in self.files:
+            if counts[real := reals.get(file.path, "")] > 1:
+                column = file.name.rpartition("/")[2] if self.form is Npy else ""
+                groups[real, splits_named(file.name), column].append(file)
+        links: set[str] = set()
+        for (real, _, _), group in groups.items():
+            group.sort(key=lambda file, real=real: not real.endswith(f"/{file.name}"))  # type: ignore[misc]
+            bases = {file.name.rpartition("/")[2] for file in group}
+            if len(bases) == 1 or real.endswith(f"/{group[0].name}"):  # else a cache that stores equal content once
+                links.update(file.path for file in group[1:])
+        self._drop("that are links to other files of the source", lambda file: file.path in links)
+
+    def _drop_packed_copies(self) -> None:
+        chosen = {unpacked_name(file.name): file for file in sorted(self.files, key=lambda file: file.name, reverse=True)}
+        self._drop("that are compressed copies of others", lambda file: chosen[unpacked_name(file.name)] is not file)
+
+    def _follow_records(self, storage: Storage) -> None:
+        present = {file.name: file for file in self.files + self.notes}
+        dropped = {file.name for group in self.left_out.values() for file in group}
+        names = sorted(present)
+        stale: dict[str, str] = {}
+        for record in records.read(self.form, present, storage):
+            if record.entries.keys() & stale.keys() and record.file.name in stale:
+                continue
+            unpacked = set(map(unpacked_name, record.entries))
+            reason = f"that {record.file.name.rpartition('/')[2]} does not list"
+            below = names[bisect.bisect_left(names, record.folder) : bisect.bisect(names, f"{record.folder}\U0010ffff")]
+            stale |= {name: NOTES if unpacked_name(name) in unpacked else reason for name in below if record.omits(name)}
+            self.counts |= {name: (count, record.file.path) for name, count in record.entries.items() if count is not None}
+            absent = (name for name in record.entries if name not in present and name not in dropped)
+            for file in self._asked_for((record.file, name) for name in absent):
+                self._add_missing(file, f"expected this file, which {record.file.path} lists, got none")
+        for reason in sorted(set(stale.values())):
+            self._drop(reason, lambda file, reason=reason: stale.get(file.name) == reason)  # type: ignore[misc]
+
+    def _follow_totals(self) -> None:
+        """A folder must have all shards of a series. A pattern that matches only some causes a warning."""
+        unnamed = [file for file in self.files if self._places[file.path] != location(file.path)]
+        for file in self._asked_for(records.absent_by_total(unnamed)):
+            if file.path.startswith(f"{self._places[file.path]}/"):
+                advice = "a pattern such as FOLDER/* takes a part of a series"
+                self._add_missing(file, f"expected this file by the names of the others, got none ({advice})")
+            else:
+                self._gaps.append(file)
+
+    def _asked_for(self, absent: Iterator[tuple[DataFile, str]]) -> list[DataFile]:
+        """Return those of the absent names that the place of their neighbor would have included."""
+        files = []
+        for neighbor, name in absent:
+            place = self._places[neighbor.path]
+            path = self._root + name
+            patterns = (f"{glob.escape(place)}/*", place.replace("**/", "*"), f"{place}/*")
+            if any(fnmatch.fnmatchcase(path, pattern) for pattern in patterns):
+                self._places[path] = place
+                files.append(DataFile(path, name, 0))
+        return files
+
+    def _add_missing(self, file: DataFile, reason: str) -> None:
+        if file.name not in self.missing:
+            self.missing[file.name] = reason
+            self.files.append(file)
+
+    @property
+    def splits(self) -> list[str]:
+        """The splits that have files, in the order of CHOICES."""
+        present = {file.split or OTHER for file in self.files}
+        return [split for split in CHOICES if split in present]
+
+    @property
+    def named_splits(self) -> list[str]:
+        """Those of "train", "test" and "validation" that have files."""
+        return [split for split in self.splits if split in NAMED]
+
+    def of_split(self, split: str | None) -> list[DataFile]:
+        """Return the files of a split. Raises: DataError if there are none, or if None would mix splits."""
+        if split == ALL:
+            return self.files
+        if twice := next((file for file in self.files if file.split and file.split not in NAMED), None):
+            raise DataError(
+                f"{twice.path}: expected a name that marks one split, got {twice.split}; name its folder as the source"
+            )
+        named = self.named_splits
+        if split is None and len(named) > 1:
+            raise DataError(
+                f"{self.name} has the splits {name_list(self.splits)}; expected one: name it, as in split='{named[0]}', or 'all'"
+            )
+        if split is None:
+            return self.files
+        wanted = SPLITS.get(split, split)
+        if not named and SPLITS.get(os.path.basename(self._root.rstrip("/")).lower()) == wanted:
+            return self.files
+        if chosen := [file for file in self.files if (file.split or OTHER) == wanted]:
+            return chosen
+        raise DataError(f"{self.name}: expected files or a folder named {split}, got {name_list(sorted(named)) or 'no splits'}")
+
+    def warnings(self, splits: Sequence[str | None]) -> Iterator[str]:
+        """Yield the warnings for a user who reads these splits."""
+        named = self.named_splits
+        unmarked = [file for file in self.files if named and not file.split]
+        wanted = {SPLITS.get(split or "", split) for split in splits}
+        if unmarked and None in wanted:
+            yield f"took the split {named[0]} together with {describe(unmarked, 'of no split')}; give a split, or 'all'"
+        elif unmarked and named[0] in wanted and OTHER not in wanted:
+            yield f"skipped {describe(unmarked, 'whose names mark no split')}"
+        yield from (f"skipped {describe(group, reason)}" for reason, group in self.left_out.items() if reason != NOTES)
+        if self._gaps:
+            yield f"did not find {describe(self._gaps, 'that the numbers of the others imply')}"
+        if self.partitions and self.form.skips_unwanted:
+            keys = name_list([column.name for column in self.partitions])
+            yield f"skipped the partitions' columns {keys}, which files of {self.form.name} cannot have"
+        if self.form.splits_by_folder and self._options.wants("label"):
+            for split in sorted({file.split for chosen in splits for file in self.of_split(chosen)}):
+                yield from folders.class_warnings(self.files, split)
+
+
+def files_by_split(place: str, suffixes: Sequence[str]) -> tuple[dict[str, list[str]], list[str]]:
+    """Return the paths of the tables with these endings by split, or under "all"; and the warnings about other files.
+
+    Raises: UsageError, DataError.
+    """
+    form = type("Tables", (FileFormat,), {"name": "tables", "suffixes": tuple(suffixes), "skips_unwanted": True})
+    listing = Listing([place], ReadOptions(0), Storage(), form)
+    if missing := next((file for file in listing.files if file.name in listing.missing), None):
+        raise DataError(f"{missing.path}: {listing.missing[missing.name]}")
+    splits = each_split(listing) if listing.files else []
+    return {split or ALL: [file.path for file in listing.of_split(split)] for split in splits}, list(listing.warnings(splits))
+
+
+def each_split(listing: Listing) -> Sequence[str | None]:
+    """Return the named splits of a source, or else None for all of it."""
+    return listing.named_splits or [None]
+
+
+def describe(files: Sequence[DataFile], reason: str) -> str:
+    """Return the number of files, the reason, and the first paths."""
+    return printable(f"{counted(len(files), 'file')} {reason}, as {', '.join(file.path for file in files[:NAMED_FILES])}")
+
+
+def _find(places: Sequence[str], storage: Storage) -> tuple[str, list[tuple[str, list[FoundFile]]]]:
+    """Return the folder of all places, and the location of each place with its files. Raises: DataError."""
+    seen: set[str] = set()
+    found = []
     roots = []
     for given in (expanded for pattern in places for expanded in _expanded(pattern)):
         place = given.rstrip("/") if "://" in given else os.path.abspath(os.path.expanduser(given))
-        found = storage.find(place)
-        if not found:
+        entries = storage.find(place)
+        paths = [entry.path for entry in entries if entry.real or not os.path.basename(entry.path).startswith(".")]
+        if not paths:
             raise DataError(f"{place}: expected a file, or a folder or pattern with files, but there is none")
-        if twice := next((path for path, _ in found if path in sizes), None):
+        if twice := next((path for path in paths if path in seen), None):
             raise DataError(f"expected each file once, got {twice} twice")
-        sizes.update(found)
-        is_folder = found[0][0].startswith(f"{place}/")
-        roots.append(f"{place}/" if is_folder else _common_folder([_without_query(found[end][0]) for end in (0, -1)]))
-    cut = len(_common_folder(roots))
-    named = [DataFile(path, _without_query(path)[cut:], size) for path, size in sizes.items()]
-    if log := next((file for file in named if _TABLE_LOG.search(file.name)), None):
-        raise DataError(
-            f"{log.path} is the log of a Delta or Iceberg table, whose folder keeps deleted rows too; expected plain files: "
-            "give the list of the table's present files"
-        )
-    return [file for file in named if len(sizes) == 1 or not _OWN.search(file.name)]
-
-
-def _without_query(path: str) -> str:
-    return path.partition("?")[0] if is_http(path) else path
+        seen.update(paths)
+        place = location(place)
+        ends = [location(paths[0]), location(paths[-1])]
+        roots.append(f"{place}/" if ends[0].startswith(f"{place}/") else _common_folder(ends))
+        found.append((place, [entry for entry in entries if location(entry.path).startswith(roots[-1])]))
+    return _common_folder(roots), found
 
 
 def _common_folder(paths: list[str]) -> str:
@@ -88,58 +315,15 @@ def _expanded(place: str) -> list[str]:
     return [f"{place[: match.start()]}{number:0{len(match[1])}}{place[match.end() :]}" for number in numbers]
 
 
-def with_splits(files: list[DataFile], by_folder: bool) -> list[DataFile]:
-    """Return the files with the splits that their names mark. Words that all names begin with count only if there are no others.
-
-    by_folder: the files are samples, so only the first folder in which they differ counts.
-    Raises: DataError for a name that marks two splits.
-
-    >>> [(f.split, f.inner) for f in with_splits([DataFile("", f"ab_test/{n}.npy", 0) for n in ("x_train", "val", "a")], False)]
-    [('train', 'x_.npy'), ('validation', '.npy'), ('', 'a.npy')]
-    """
-    common = os.path.commonprefix([file.name for file in files])  # noqa: RUF071
-    folders = common.rfind("/") + 1
-    cut = folders if by_folder else len(re.sub("[A-Za-z]*$", "", common))
-    marked = [_marked(file, folders, cut, by_folder) for file in files]
-    if by_folder and not splits_in(marked) and not all(file.split for file in marked):
-        depths = [min((file.name.count("/") for file in marked if bool(file.split) == side), default=0) for side in (True, False)]
-        if depths[0] <= depths[1]:  # as the vehicles bus and train, unlike train/cat beside unlabeled
-            marked = [file._replace(split="", inner=file.name[folders:]) for file in files]
-    if any(file.split for file in marked) or not (words := [*_SPLIT.finditer(common)]):
-        return marked
-    if by_folder and words[-1].start() >= folders:
-        return marked
-    start, stop = (max(0, position - folders) for position in words[-1].span())
-    return [file._replace(split=SPLITS[words[-1][1].lower()], inner=file.inner[:start] + file.inner[stop:]) for file in marked]
+def list_files(places: Sequence[str], storage: Storage) -> list[DataFile]:
+    """Return the files of these places, for `loader.splits_of`."""
+    root, found = _find(places, storage)
+    files = [DataFile(entry.path, location(entry.path)[len(root) :], entry.size) for _, entries in found for entry in entries]
+    return [file for file in files if not _HIDDEN.search(f"/{file.name}")]
 
 
-def _marked(file: DataFile, folders: int, cut: int, by_folder: bool) -> DataFile:
-    """Return the file with the split that its name marks from position `cut` on. folders: where the common folders end."""
-    parts = file.name[folders:].split("/")
-    if by_folder:  # a folder of files such as test_tube is a class
-        match = (_SPLIT.search if len(parts) > 2 else _SPLIT.fullmatch)(parts[0])
-        return file._replace(split=SPLITS[match[1].lower()] if match else "", inner="/".join(parts[bool(match) :]))
-    words = [*_SPLIT.finditer(file.name, cut)]
-    if len(splits := sorted({SPLITS[word[1].lower()] for word in words})) > 1:
-        raise DataError(
-            f"{file.path}: expected a name that marks one split, got {' and '.join(splits)}; name its folder as the source"
-        )
-    return file._replace(split=splits[0] if splits else "", inner=file.name[folders:cut] + _SPLIT.sub("", file.name[cut:]))
-
-
-def splits_in(files: Iterable[DataFile]) -> list[str]:
-    """Return the splits of files that have training data and other splits, in the order of CHOICES; else none."""
-    present = {file.split or OTHER for file in files}
+def splits_in(files: list[DataFile]) -> list[str]:
+    """Return the splits of files that have training data and other splits, for `loader.splits_of`."""
+    by_folder = files[0].name.lower().endswith(folders.ImageFolder.suffixes + folders.SoundFolder.suffixes)
+    present = {file.split or OTHER for file in with_splits(files, by_folder)}
     return [split for split in CHOICES if split in present] if "train" in present and len(present - {OTHER}) > 1 else []
-
-
-def of_split(files: list[DataFile], split: str | None, source: str) -> list[DataFile]:
-    """Return the files of a split. Raises: DataError if there are none, or if None would mix training and test data."""
-    if split is None and (present := splits_in(files)):
-        raise DataError(f"{source} has the splits {name_list(present)}; expected one: name it, as in split='train', or 'all'")
-    if split in (None, ALL):
-        return files
-    if not (chosen := [file for file in files if (file.split or OTHER) == SPLITS.get(str(split), split)]):
-        present = sorted({file.split for file in files} - {""})
-        raise DataError(f"{source}: expected files or a folder named {split}, got {name_list(present) or 'no splits'}")
-    return chosen

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import collections
+import contextlib
 import errno
+import functools
 import glob
 import io
+import itertools
 import os
 import queue
 import random
+import re
+import stat
 import threading
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeVar
 
+from hpcai.core import progress
 from hpcai.core.text import counted, one_line
 from hpcai.errors import DataError, UsageError
 
@@ -28,6 +36,16 @@ REQUEST_BYTES = 16 << 20
 LISTING_TIMEOUTS = 8
 """A listing makes many requests, so it may take this many times as long as one."""
 
+CHECKED_FIRST = 32
+CHECKED_EVERY = 16
+"""Whether a file at a URL has changed costs a request. So a rank asks after its first reads, and then after one in so many."""
+
+ARCHIVES_KEPT = 16
+"""The most archives of chained URLs that a rank keeps open."""
+
+_CHAIN = re.compile(r"((?:\w+::)*)(.*?)(::(?![0-9a-f:]*\]).*)?", re.DOTALL)
+"""A URL's caches, its own part, and its archive, as in simplecache::zip://a.parquet::s3://b/c.zip."""
+
 _PASSING = frozenset((errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.ESHUTDOWN))
 """The errors of a mounted file system that may pass, as when an NFS or Lustre server restarts."""
 
@@ -36,10 +54,20 @@ class StorageError(DataError):
     """Storage does not deliver a file. The file itself may be intact, so `skip_broken` does not skip it."""
 
 
+class FoundFile(NamedTuple):
+    """A file in storage. version: a number that changes when the file is written; 0 if unknown. real: its path without links."""
+
+    path: str
+    size: int
+    version: int = 0
+    real: str = ""
+
+
 class DataFile(NamedTuple):
     """A file of a data set. path: a local path or a URL; name: the path below the data set's folder; size: in bytes.
 
     split: the split that the name marks, if any; inner: the name without that mark and the folders of all files.
+    version: see FoundFile.
     """
 
     path: str
@@ -47,6 +75,7 @@ class DataFile(NamedTuple):
     size: int
     split: str = ""
     inner: str = ""
+    version: int = 0
 
     @property
     def is_remote(self) -> bool:
@@ -59,38 +88,92 @@ def is_http(path: str) -> bool:
     return path.startswith(("http://", "https://"))
 
 
+def _chain(url: str) -> tuple[str, str, str]:
+    match = _CHAIN.fullmatch(re.sub(r"(^|::)(zip|tar)::", r"\1\2://::", url))
+    assert match
+    return match[1], match[2], match[3] or ""
+
+
+def location(path: str) -> str:
+    """Return a path or URL in a form that ends in the file's name: without a query, and with an archive as a folder.
+
+    >>> location("zip://a/b.parquet::https://host/c.zip?key=1")
+    'https://host/c.zip/a/b.parquet'
+    """
+    if "://" not in path:
+        return path
+    caches, own, archive = _chain(path) if "::" in path else ("", path, "")
+    if archive:
+        return f"{location(archive[2:])}/{own.partition('://')[2].strip('/')}".rstrip("/")
+    return caches + (own.partition("?")[0] if is_http(own) else own)
+
+
+def require_within(start: int, stop: int, size: int) -> None:
+    """Raise ValueError for a range that lies outside a file of this size, as a damaged file may name."""
+    if not 0 <= start <= stop <= size:
+        raise ValueError(f"expected bytes {start:,} to {stop:,}, but the file has {size:,}")
+
+
 class Storage:
-    """Access to files, for several threads at once. timeout_s: the time limit of one request to a URL."""
+    """Access to files, for several threads at once. timeout_s: the time limit of one request to a URL.
+
+    accepted: by path, a later version that has the listed content. has_warned: whether a modified file has been named.
+    """
 
     def __init__(self, timeout_s: float = 30.0):
         self.timeout_s = timeout_s
+        self.accepted: dict[str, int] = {}
+        self.has_warned = False
         self._systems: dict[str, Any] = {}
+        self._idle_archives = collections.deque[tuple[str, Any]](maxlen=ARCHIVES_KEPT)
+        self._lock = threading.Lock()
+        self._remote_reads = itertools.count()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Storage, (self.timeout_s,)  # another rank makes its own connections
 
-    def find(self, place: str) -> list[tuple[str, int]]:
-        """Return the sorted paths and sizes of the files at a path, below a folder, or that a pattern matches."""
+    def find(self, place: str) -> list[FoundFile]:
+        """Return the sorted files at a path, below a folder, or that a pattern matches. A local hidden folder is one entry."""
         if "://" not in place:
-            matches = [place] if os.path.exists(place) else glob.glob(place, recursive=True)
-            return self.retrying(place, lambda: sorted({found for match in matches for found in _walk(match, ())}))
-        system, key = self._locate(place)
-        prefix = place[: place.rindex("::") + 2] if "::" in place else ""
+            return self.retrying(place, lambda: _find_local(place))
+        caches, _, archive = _chain(place)
 
-        def listed() -> list[tuple[str, int]]:
+        def listed() -> list[FoundFile]:
+            system, key = self._locate(place)
             is_pattern = "*" in key if is_http(key) else glob.has_magic(key)
             entries = system.glob(key, detail=True) if is_pattern else system.find(key, detail=True)
-            files = {path: info.get("size") for path, info in entries.items() if info.get("type", "file") == "file"}
-            files = {path: size for path, size in files.items() if not path.endswith("/")}
+            files = {path: info for path, info in entries.items() if info.get("type", "file") == "file" and path[-1:] != "/"}
             if not files and not is_pattern and system.isfile(key):
-                files = {key: None}
-            sizes = {path: system.size(path) if size is None else size for path, size in files.items()}
-            return sorted((prefix + system.unstrip_protocol(path), size) for path, size in sizes.items())
+                files = {key: {}}
+            found = []
+            for path, info in files.items():
+                url = caches + system.unstrip_protocol(path) + archive
+                info = system.info(path) if info.get("size") is None else info
+                if info.get("size") is None:
+                    raise StorageError(f"{url}: expected a server that tells the size of its files; download the file")
+                found.append(FoundFile(url, info["size"], _remote_version(info)))
+            return sorted(found)
 
-        found = self.retrying(place, listed, self.timeout_s * LISTING_TIMEOUTS)
-        if unsized := next((path for path, size in found if size is None), None):
-            raise StorageError(f"{unsized}: expected a server that tells the size of its files; download the file")
-        return found
+        if not archive:
+            self._locate(place)  # the imports do not count against the time limit
+        return self.retrying(place, listed, self.timeout_s * LISTING_TIMEOUTS)
+
+    def if_modified(self, file: DataFile, surely: bool) -> FoundFile | None:
+        """Return a file's present state, if that is not the listed one. surely: whether to ask in any case; see CHECKED_EVERY."""
+
+        def look() -> FoundFile:
+            if not file.is_remote:
+                return _found(file.path, os.stat(file.path), "")
+            with self._borrow(file.path) as (system, key):
+                info = system.info(key)
+            return FoundFile(file.path, info.get("size") or file.size, _remote_version(info))
+
+        if not file.version:
+            return None
+        if file.is_remote and not surely and (reads := next(self._remote_reads)) >= CHECKED_FIRST and reads % CHECKED_EVERY:
+            return None
+        now = self.retrying(file.path, look, self.timeout_s if file.is_remote else None)
+        return None if (now.size, now.version) == (file.size, self.accepted.get(file.path, file.version)) else now
 
     def read(self, file: DataFile, start: int = 0, stop: int | None = None) -> bytes:
         """Return a file's bytes from start to stop, by default to its end.
@@ -98,16 +181,15 @@ class Storage:
         Raises: StorageError; ValueError for a range that lies outside the file, as a damaged file may name.
         """
         stop = file.size if stop is None else stop
-        if not 0 <= start <= stop <= file.size:
-            raise ValueError(f"expected bytes {start:,} to {stop:,}, but the file has {file.size:,}")
+        require_within(start, stop, file.size)
         pieces = [self._piece(file, begin, min(begin + REQUEST_BYTES, stop)) for begin in range(start, stop, REQUEST_BYTES)]
         return b"".join(pieces)
 
     def _piece(self, file: DataFile, start: int, stop: int) -> bytes:
         def request() -> bytes:
             if file.is_remote:
-                system, key = self._locate(file.path)
-                content: bytes = system.cat_file(key, start=start, end=stop)
+                with self._borrow(file.path) as (system, key):
+                    content: bytes = system.cat_file(key, start=start, end=stop)
             else:
                 with open(file.path, "rb", 0) as stream:
                     content = os.pread(stream.fileno(), stop - start, start)
@@ -115,7 +197,9 @@ class Storage:
                 raise OSError(errno.EIO, f"expected {stop - start:,} bytes from byte {start:,} on, got {len(content):,}")
             return content
 
-        return self.retrying(file.path, request, self.timeout_s if file.is_remote else None)
+        piece = self.retrying(file.path, request, self.timeout_s if file.is_remote else None)
+        progress.advance(len(piece))
+        return piece
 
     def retrying(self, name: str | Callable[[], str], request: Callable[[], T], timeout_s: float | None = None) -> T:
         """Return the result of `request`, which is tried again after errors that may pass.
@@ -126,7 +210,10 @@ class Storage:
         """
         for attempt in range(1, ATTEMPTS + 1):
             try:
-                return request() if timeout_s is None else _within(timeout_s, request)
+                if timeout_s is None:
+                    return request()
+                with progress.waiting_for(name() if callable(name) else name):
+                    return _within(timeout_s, request)
             except (DataError, UsageError, MemoryError):
                 raise
             except Exception as error:
@@ -136,10 +223,25 @@ class Storage:
                 lasts = isinstance(error, (FileNotFoundError, PermissionError)) or (timeout_s is None and code not in _PASSING)
                 if lasts or attempt == ATTEMPTS:
                     reason = "there is no such file" if isinstance(error, FileNotFoundError) else one_line(error)
-                    tries = f" in {counted(attempt, 'attempt')}" * (attempt > 1)
+                    tries = f" in {counted(attempt, 'attempt')}" if attempt > 1 else ""
                     raise StorageError(f"{name() if callable(name) else name} could not be read{tries}: {reason}") from None
             time.sleep(FIRST_PAUSE_S * 2 ** (attempt - 1) * _JITTER.uniform(0.5, 1))
         raise AssertionError
+
+    @contextlib.contextmanager
+    def _borrow(self, url: str) -> Iterator[tuple[Any, str]]:
+        """As `_locate`. An archive stays open, since opening reads its directory, and serves one thread at a time."""
+        _, own, archive = _chain(url)
+        if not archive:
+            yield self._locate(url)
+            return
+        with self._lock:
+            if idle := next((entry for entry in self._idle_archives if entry[0] == archive), None):
+                self._idle_archives.remove(idle)
+        system = idle[1] if idle else self._locate(url)[0]
+        yield system, own.partition("://")[2]
+        with self._lock:
+            self._idle_archives.append((archive, system))
 
     def _locate(self, url: str) -> tuple[Any, str]:
         """Return fsspec's file system for a URL, and the path in it. Raises: UsageError if a package is missing."""
@@ -183,19 +285,53 @@ def _within(timeout_s: float, request: Callable[[], T]) -> T:
     return result
 
 
-def _walk(path: str, parents: tuple[str, ...]) -> Iterator[tuple[str, int]]:
-    """Yield the path and size of a file, or of each file below a folder that is not hidden. Links are followed, but no loops."""
-    if not os.path.isdir(path):
-        yield path, os.stat(path).st_size
-    elif (real := os.path.realpath(path)) not in parents:
-        with os.scandir(path) as entries:
-            for entry in entries:
-                if entry.name.startswith("."):
-                    continue
-                if entry.is_dir():
-                    yield from _walk(entry.path, (*parents, real))
-                else:
-                    yield entry.path, entry.stat().st_size if entry.is_file() else 0  # a link may lead nowhere
+def _remote_version(info: dict[str, Any]) -> int:
+    mark = next((info[key] for key in ("ETag", "etag", "CRC", "mtime", "last_modified") if info.get(key)), "")
+    return zlib.crc32(str(mark).strip('"').encode())
+
+
+def _found(path: str, status: os.stat_result, real: str) -> FoundFile:
+    return FoundFile(path, status.st_size, status.st_mtime_ns + status.st_ctime_ns, path if real == path else real)
+
+
+def _find_local(place: str) -> list[FoundFile]:
+    resolve = functools.cache(os.path.realpath)
+    found: set[FoundFile] = set()
+    for path in [place] if os.path.exists(place) else glob.glob(place, recursive=True):
+        folder, name = os.path.split(path)
+        status = os.lstat(path)
+        real = os.path.join(resolve(folder), name)
+        if stat.S_ISLNK(status.st_mode):
+            status = os.stat(path)
+            real = _target(real, resolve)
+        found.update(_walk(path, real, (), resolve) if stat.S_ISDIR(status.st_mode) else [_found(path, status, real)])
+    return sorted(found)
+
+
+def _target(link: str, resolve: Callable[[str], str]) -> str:
+    """Return the real path of a link, in fewer requests than realpath makes. resolve: gives the real path of a folder."""
+    folder, name = os.path.split(os.path.join(os.path.dirname(link), os.readlink(link)))
+    target = os.path.normpath(os.path.join(resolve(folder), name))
+    return os.path.realpath(target) if os.path.islink(target) else target
+
+
+def _walk(folder: str, real_folder: str, parents: tuple[str, ...], resolve: Callable[[str], str]) -> Iterator[FoundFile]:
+    """Yield each file below a folder. Links are followed, but no loops."""
+    if real_folder in parents:
+        return
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            real = f"{real_folder.rstrip('/')}/{entry.name}"
+            if entry.is_symlink():
+                real = _target(real, resolve)
+            if entry.name.startswith("."):
+                yield FoundFile(entry.path, 0)
+            elif entry.is_dir():
+                yield from _walk(entry.path, real, (*parents, real_folder), resolve)
+            elif entry.is_file():
+                yield _found(entry.path, entry.stat(), real)
+            else:  # a link may lead nowhere
+                yield FoundFile(entry.path, 0)
 
 
 class RangeFile(io.RawIOBase):

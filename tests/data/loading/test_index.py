@@ -1,4 +1,4 @@
-"""Subsets of an index, and the indexes of all splits."""
+"""Subsets of an index."""
 
 import numpy as np
 import pytest
@@ -21,6 +21,6 @@ def test_subsets_compose(tmp_path, seed):
         index = index.subset(chosen)
         ids = ids[chosen][index.starts[2] :]
         index = index.of_blocks(np.arange(2, len(index.rows)))
-        assert ids_of(index) == ids.tolist()
+        assert ids_of(index) == ids.tolist() == index.original_numbers(np.arange(len(ids))).tolist()
     assert index.describe(9).endswith(f"sample {ids[9]}")
     assert index.size / whole.size == pytest.approx(len(ids) / 200, rel=0.1)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import collections
+import re
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
 
+from hpcai.core.text import name_list, printable
 from hpcai.data.loading import media
 from hpcai.data.loading.columns import FileColumn, Kind
 from hpcai.data.loading.formats.format import FileFormat, FileShard
@@ -15,6 +18,12 @@ from hpcai.errors import DataError
 
 FILES_PER_SHARD = 8
 """A rank unpacks a whole shard to read one of its files (see ShardList)."""
+
+_NO_CLASS = re.compile(
+    r"((jpeg)?images?|imgs?|photos|audios?|sounds|wavs?|clips|data|files|unlabell?ed|train|test|val)",
+    re.IGNORECASE,
+)
+"""The names of folders that hold all files of a split, whatever their classes."""
 
 
 class ImageFolder(FileFormat):
@@ -26,7 +35,7 @@ class ImageFolder(FileFormat):
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
         """See FileFormat. Classes are numbered over all splits. Raises: DataError if only some files have a class."""
-        folders = [self._class_of(file) for file in files]
+        folders = [_class_of(file) for file in files]
         columns = [FileColumn(self.kind, self.kind), FileColumn("file", "text")]
         labels: list[int] = []
         if any(folders) and self.options.wants("label"):
@@ -35,7 +44,7 @@ class ImageFolder(FileFormat):
                     f"{files[folders.index('')].path}: expected each file in the folder of its class, as the others are; "
                     "move the file, or leave out the column 'label'"
                 )
-            names = {*folders, *(self._class_of(file) for file in listed if file.split)} - {""}
+            names = {*folders, *(_class_of(file) for file in listed if file.split)} - {""}
             classes = sorted(sorted(names), key=int) if all(name.isdecimal() for name in names) else sorted(names)
             numbers = {name: number for number, name in enumerate(classes)}
             labels = [numbers[folder] for folder in folders]
@@ -45,10 +54,6 @@ class ImageFolder(FileFormat):
         rows = [1] * len(files)
         parts = (slice(start, start + FILES_PER_SHARD) for start in range(0, len(files), FILES_PER_SHARD))
         return [FileShard(tuple(files[part]), tuple(columns), rows[part], sizes[part], labels[part]) for part in parts]
-
-    def _class_of(self, file: DataFile) -> str:
-        parts = file.inner.split("/")
-        return parts[0] if len(parts) > 1 else ""
 
     def scan(self, shard: FileShard) -> FileShard:
         """Return the shard, which the listing has described."""
@@ -71,3 +76,53 @@ class SoundFolder(ImageFolder):
     """As for images."""
 
     name, suffixes, kind = "sounds", media.SOUND_SUFFIXES, "sound"
+
+
+def _class_of(file: DataFile) -> str:
+    folder, slash, _ = file.inner.partition("/")
+    return folder if slash else ""
+
+
+def _tree(files: list[DataFile]) -> dict[str, dict[str, set[str]]]:
+    """Return for each split its top folders, each with its subfolders. "" stands for the files of no folder."""
+    tree: dict[str, dict[str, set[str]]] = collections.defaultdict(dict)
+    for split, folder in sorted({(file.split, file.inner.rpartition("/")[0]) for file in files}):
+        top, *below = folder.split("/")
+        tree[split].setdefault(top, set()).update(below[:1])
+    return tree
+
+
+def at_class_level(files: list[DataFile]) -> list[DataFile]:
+    """Return the files with inner names that lack the folders which only wrap a split, as train/images/ does."""
+    while True:
+        tree = _tree(files)
+        classes = {top for tops in tree.values() if len(tops) > 1 for top in tops}
+        wrappers = {
+            top
+            for tops in tree.values()
+            for top, subfolders in tops.items()
+            if top not in classes and (len(subfolders) > 1 or _NO_CLASS.fullmatch(top))
+        }
+        if not wrappers:
+            return files
+        files = [file._replace(inner=file.inner.partition("/")[2]) if _class_of(file) in wrappers else file for file in files]
+
+
+def class_warnings(files: list[DataFile], split: str) -> Iterator[str]:
+    """Yield a warning if the folders that give the classes of a split seem to be something else."""
+    tree = _tree(files)
+    tops = tree[split]
+    training = tree.get("train", tops).keys() - {""}
+    counts = collections.Counter(name for top, subfolders in tops.items() for name in {top, *subfolders})
+    repeated = sorted(name for name, count in counts.items() if count > 1)
+    if "" in tops:
+        return
+    if len(repeated) > 1:
+        doubt = f"the folders {name_list(repeated)} recur within them"
+    elif len({top for others in tree.values() for top in others}) == 1:
+        doubt = "that is only one"
+    elif split and training and training.isdisjoint(tops):
+        doubt = "the training split has none of them"
+    else:
+        return
+    yield printable(f"took the folders {name_list([*tops])} as classes, but {doubt}; expected SPLIT/CLASS/FILE")

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from hpcai.core.text import in_bytes
 from hpcai.data.loading import lazy_arrow as pa
-from hpcai.data.loading.columns import FileColumn
+from hpcai.data.loading.columns import FileColumn, with_gaps
 from hpcai.data.loading.storage import DataFile, RangeFile, Storage
 from hpcai.errors import DataError
 
@@ -20,7 +20,10 @@ CODECS = {".gz": "gzip", ".tgz": "gzip", ".zst": "zstd", ".zstd": "zstd", ".bz2"
 
 
 class ReadOptions(NamedTuple):
-    """How files are read; see `loader`. block_limit: the most bytes of a block."""
+    """How files are read; see `loader`. block_limit: the most bytes of a block.
+
+    verify: whether to make the checks too that read whole files at the start.
+    """
 
     block_limit: int
     columns: tuple[str, ...] | None = None
@@ -30,6 +33,7 @@ class ReadOptions(NamedTuple):
     image_mode: str | None = "RGB"
     skip_broken: bool = False
     ignore: tuple[str, ...] = ()
+    verify: bool = False
 
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""
@@ -69,7 +73,8 @@ class FileFormat:
     uses_arrow = True
 
     def __init__(self, storage: Storage, options: ReadOptions):
-        self.storage, self.options = storage, options
+        self.storage = storage
+        self.options = options
         if self.uses_arrow:
             pa.load()
 
@@ -98,7 +103,8 @@ class FileFormat:
 
     def with_gaps(self, column: FileColumn) -> FileColumn | None:
         """Return the column if some shards lack it; None if the format does not allow that."""
-        return None
+        is_index = column.name.startswith("__index_level_")  # pandas writes its index only where that is no range
+        return with_gaps(column) if is_index else None
 
     def describe(self, shard: FileShard, block: int, row: int | None = None) -> str:
         """Return the place of a block, or of a row in it, for a message."""
@@ -140,6 +146,14 @@ def codec_of(file: DataFile) -> str | None:
     return CODECS.get(f".{file.name.rpartition('.')[2].lower()}")
 
 
+def unpacked_name(name: str) -> str:
+    """Return the name that unpacking gives a file."""
+    stem, _, suffix = name.rpartition(".")
+    if suffix.lower() == "tgz":
+        return f"{stem}.tar"
+    return stem if f".{suffix.lower()}" in CODECS else name
+
+
 def compressed(*suffixes: str) -> tuple[str, ...]:
     """Return these suffixes, and each with those of compressed files."""
     return tuple(suffix + codec for suffix in suffixes for codec in ("", *CODECS))
@@ -152,4 +166,4 @@ def even_blocks(count: int, width: float) -> list[int]:
     [2, 2, 1]
     """
     step = max(1, int(BLOCK_BYTES / max(width, 1)))
-    return [step] * (count // step) + [count % step] * bool(count % step)
+    return [min(step, count - start) for start in range(0, count, step)]

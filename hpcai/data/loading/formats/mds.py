@@ -6,20 +6,22 @@ no fixed size, u32, and then its cells.
 
 from __future__ import annotations
 
+import functools
+import hashlib
 import json
 import math
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
+import xxhash
 
-from hpcai.core.text import one_line
 from hpcai.data.loading import media
-from hpcai.data.loading.columns import FileColumn, Kind
-from hpcai.data.loading.formats.format import FileFormat, FileShard, codec_of, compressed, even_blocks
-from hpcai.data.loading.storage import DataFile
+from hpcai.data.loading.columns import BrokenCell, FileColumn, Kind, decoded
+from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, codec_of, compressed, even_blocks
+from hpcai.data.loading.storage import DataFile, require_within
 from hpcai.errors import DataError
 
 INDEX = "index.json"
@@ -35,25 +37,26 @@ _KINDS |= dict.fromkeys(("json", "pil", "ndarray", "str_int", "str_float"), "obj
 
 
 class Mds(FileFormat):
-    """A scan reads nothing beyond the index. The layout is the shard's entry there; a compressed shard is one block."""
+    """A scan reads nothing beyond the index. The layout is the shard's entry there; a compressed shard is one block.
+
+    A shard's hash is checked when the shard is read as one block, and by `verify`.
+    """
 
     name, suffixes = "MDS", compressed(".mds")
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
-        """See FileFormat. Raises: DataError for a missing or damaged index."""
-        by_path, entries = {file.path: file for file in listed}, dict[str, Any]()
-        folders = dict.fromkeys(file.path.rpartition("/")[0] for file in files)
-        for folder in folders:
-            if (index := by_path.get(f"{folder}/{INDEX}")) is None:
-                raise DataError(f"{folder}: expected {INDEX} beside the MDS shards; name the whole folder")
-            try:
-                for entry in json.loads(self.storage.read(index))["shards"]:
-                    paths = [f"{folder}/{entry[form]['basename']}" for form in ("raw_data", "zip_data") if entry.get(form)]
-                    entries[next((path for path in paths if path in by_path), paths[-1])] = entry
-            except (ValueError, LookupError, TypeError) as error:
-                raise DataError(f"{index.path}: expected the index of MDS shards: {one_line(error)}") from None
-        absent = {path: DataFile(path, path.rpartition("/")[2], 0) for path in entries if path not in by_path}
-        return [FileShard((by_path.get(path) or absent[path],), layout=entry) for path, entry in entries.items()]
+        """See FileFormat. Shards keep the order of the nearest index, which the listing has checked. Raises: DataError."""
+        entries: dict[str, tuple[int, Any]] = {}
+        indexes = [file for file in listed if file.name.rpartition("/")[2] == INDEX]
+        folders = dict.fromkeys(file.name.rpartition("/")[0] for file in files)
+        for index in sorted(indexes, key=lambda file: len(file.name)):
+            for position, entry in enumerate(json.loads(self.storage.read(index))["shards"]):
+                entries |= {index.name.removesuffix(INDEX) + name: (position, entry) for name in names_of(entry)}
+        if stray := next((file for file in files if file.name not in entries), None):
+            raise DataError(f"{stray.path}: expected {INDEX} beside the MDS shards; name the whole folder")
+        order = {folder: position for position, folder in enumerate(folders)}
+        files = sorted(files, key=lambda file: (order[file.name.rpartition("/")[0]], entries[file.name][0]))
+        return [FileShard((file,), layout=entries[file.name][1]) for file in files]
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
@@ -66,48 +69,87 @@ class Mds(FileFormat):
         rows = [count] if codec_of(file) else even_blocks(count, size / max(count, 1))
         columns = tuple(map(_column, entry["column_names"], entry["column_encodings"]))
         layout = {key: entry[key] for key in ("column_names", "column_encodings", "column_sizes", "samples")}
+        layout["hashes"] = entry["raw_data"].get("hashes") or {}
+        if self.options.verify and len(rows) > 1:
+            pieces = (self.storage.read(file, start, min(start + BLOCK_BYTES, size)) for start in range(0, size, BLOCK_BYTES))
+            _require_hash(pieces, layout["hashes"])
         return FileShard(shard.files, columns, rows, [size * part // max(count, 1) for part in rows], layout)
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """See FileFormat."""
         (file,), entry, count = shard.files, shard.layout, shard.rows[block]
-        whole, first = self.unpacked(file) if codec_of(file) else None, block * shard.rows[0]
+        first = block * shard.rows[0]
+        whole = None
+        if len(shard.rows) == 1:
+            whole = self.unpacked(file) if codec_of(file) else self.storage.read(file)
+            _require_hash([whole], entry["hashes"])
 
         def part(start: int, stop: int) -> bytes:
-            return self.storage.read(file, start, stop) if whole is None else whole[start:stop]
+            if whole is None:
+                return self.storage.read(file, start, stop)
+            require_within(start, stop, len(whole))
+            return whole[start:stop]
 
         offsets = np.frombuffer(part(4 + 4 * first, 8 + 4 * (first + count)), "<u4").tolist()
         content, fixed = part(offsets[0], offsets[-1]), entry["column_sizes"]
         head = struct.Struct(f"<{sum(not size for size in fixed)}I")
-        cells: dict[str, list[bytes]] = {name: [] for name in entry["column_names"]}
-        for start, stop in pairwise(offsets):
-            stated, at = iter(head.unpack_from(content, start - offsets[0])), start - offsets[0] + head.size
-            for values, size in zip(cells.values(), fixed, strict=True):
-                size = size or next(stated)
-                values.append(content[at : at + size])
-                at += size
-            if at != stop - offsets[0]:
-                raise ValueError(
-                    f"expected a sample of {stop - start:,} bytes at byte {start:,}, got {at + offsets[0] - start:,}"
-                )
-        encodings = dict(zip(entry["column_names"], entry["column_encodings"], strict=True))
-        return {column.name: self._values(encodings[column.name], cells[column.name]) for column in columns}
+        split = functools.partial(_cells, head, fixed)
+        samples = [decoded(split, content[start - offsets[0] : stop - offsets[0]]) for start, stop in pairwise(offsets)]
+        values = {}
+        for column in columns:
+            i = entry["column_names"].index(column.name)
+            cells = [sample if isinstance(sample, BrokenCell) else sample[i] for sample in samples]
+            values[column.name] = self._values(entry["column_encodings"][i], cells)
+        return values
 
-    def _values(self, encoding: str, cells: list[bytes]) -> Any:
+    def _values(self, encoding: str, cells: list[Any]) -> Any:
         column = _column("", encoding)
-        if column.kind == "numbers":
-            return np.frombuffer(b"".join(cells), column.dtype).reshape(len(cells), *column.shape)
-        if encoding == "pil":
-            media.require("image", encoding)
-            return [self._image(cell) for cell in cells]
-        if encoding.startswith("ndarray"):
-            return [_array(cell, encoding.partition(":")[2]) for cell in cells]
         decode: Any = {"str": bytes.decode, "json": json.loads, "str_int": int, "str_float": float}.get(encoding, bytes)
-        return [decode(cell) for cell in cells]
+        if column.kind == "numbers":
+            if BrokenCell not in map(type, cells):
+                return np.frombuffer(b"".join(cells), column.dtype).reshape(len(cells), *column.shape)
+            decode = functools.partial(np.ndarray, column.shape, column.dtype)
+        elif encoding == "pil":
+            media.require("image", encoding)
+            decode = self._image
+        elif encoding.startswith("ndarray"):
+            decode = functools.partial(_array, dtype=encoding.partition(":")[2])
+        return [decoded(decode, cell) for cell in cells]
 
     def _image(self, cell: bytes) -> Any:
         width, height, length = struct.unpack_from("<3I", cell)
         return media.raw_image((width, height), cell[12 : 12 + length].decode(), cell[12 + length :], self.options.image_mode)
+
+
+def names_of(entry: Any) -> list[str]:
+    """Return the names of the plain and the compressed file of a shard in an index."""
+    return [entry[form]["basename"] for form in ("raw_data", "zip_data") if entry.get(form)]
+
+
+def _require_hash(pieces: Iterable[bytes], hashes: dict[str, str]) -> None:
+    """Raise ValueError unless the pieces have the fastest of these hashes."""
+    name = max(hashes.keys() & {*hashlib.algorithms_guaranteed, *xxhash.algorithms_available}, default=None)  # xxh sorts last
+    if name is None:
+        return
+    state = getattr(xxhash, name)() if name.startswith("xxh") else hashlib.new(name, usedforsecurity=False)
+    for piece in pieces:
+        state.update(piece)
+    if state.hexdigest() != hashes[name]:
+        raise ValueError(f"expected the {name} {hashes[name]}, as {INDEX} says, got {state.hexdigest()}")
+
+
+def _cells(head: struct.Struct, fixed_sizes: list[int | None], sample: bytes) -> list[bytes]:
+    """Return the cells of a sample. head: the sizes of those that have no fixed one."""
+    stated = iter(head.unpack_from(sample))
+    cells = []
+    at = head.size
+    for size in fixed_sizes:
+        size = size or next(stated)
+        cells.append(sample[at : at + size])
+        at += size
+    if at != len(sample):
+        raise ValueError(f"expected a sample of {len(sample):,} bytes, got {at:,}")
+    return cells
 
 
 def _column(name: str, encoding: str) -> FileColumn:

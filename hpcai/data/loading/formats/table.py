@@ -1,6 +1,9 @@
-"""The table of formats, and the choice among them by the names of files."""
+"""The table of formats, and the choice among them by the names of files, or else by their first bytes."""
 
 from __future__ import annotations
+
+import json
+import re
 
 from hpcai.core.text import counted, name_list
 from hpcai.data.loading.formats.arrow import ArrowFiles, Parquet
@@ -10,23 +13,49 @@ from hpcai.data.loading.formats.json_lines import JsonLines
 from hpcai.data.loading.formats.mds import Mds
 from hpcai.data.loading.formats.npy import Npy, TokenFiles
 from hpcai.data.loading.formats.webdataset import WebDataset
-from hpcai.data.loading.listing import with_splits
-from hpcai.data.loading.storage import DataFile
+from hpcai.data.loading.storage import DataFile, Storage
 from hpcai.errors import DataError
 
 FORMATS: tuple[type[FileFormat], ...] = (Parquet, ArrowFiles, JsonLines, WebDataset, Mds, ImageFolder, SoundFolder, Npy)
 
+_PEEK_BYTES = 1 << 16
 
-def choose(listed: list[DataFile], options: ReadOptions, source: str) -> tuple[type[FileFormat], list[DataFile]]:
-    """Return the format of a source, and its files of that format with their splits. Raises: DataError."""
+_MAYBE_PARQUET = re.compile(r"(^|/)[^._/][^./]*$|\.parq$|\.parquet\.(gzip|gz|snappy|zstd?|lz4|br|brotli)$", re.IGNORECASE)
+_NOTE = re.compile(
+    r"_[^.]*|(readme|licen[cs]e|notice|copying|citation|makefile|\w+sums)(\.\w+)?"
+    r"|.*\.(md|rst|pdf|html|ya?ml|toml|ini|cfg|py|pyc|ipynb|sh|log|lock|crc|md5|sha\d+|idx)|thumbs\.db"
+    r"|(\w*[-_.])?(infos?|state|stats|config|meta|metadata|index|tokenizer|vocab|merges|schema|sizes|manifest|dict|map|classes|notes)"
+    r"\.(json|txt|pkl)",
+    re.IGNORECASE,
+)
+_SIDECARS = (".txt", ".json", ".csv", ".xml", ".db")
+
+
+def is_note(file: DataFile, form: type[FileFormat]) -> bool:
+    """Return whether a file's name is that of documentation or metadata beside files of this format."""
+    if form.splits_by_folder and file.name.lower().endswith(_SIDECARS):
+        return True
+    return bool(_NOTE.fullmatch(file.name.rpartition("/")[2]))
+
+
+def choose(
+    listed: list[DataFile], options: ReadOptions, source: str, storage: Storage | None = None
+) -> tuple[type[FileFormat], list[DataFile]]:
+    """Return the format of a source, and its files of that format. Raises: DataError."""
+    storage = storage or Storage()
 
     def ending_in(suffixes: tuple[str, ...]) -> list[DataFile]:
         return [file for file in listed if file.name.lower().endswith(suffixes)]
 
     formats = (TokenFiles,) if options.context else FORMATS
     found = {form: files for form in formats if (files := ending_in(form.suffixes))}
+    if not options.context and found.keys() <= {Parquet} and (files := _by_content(Parquet, listed, storage)):
+        found[Parquet] = files
+    elif found.keys() == {JsonLines}:
+        found[JsonLines] = _by_content(JsonLines, listed, storage)
     if not found and not options.context:  # files of these kinds often lie beside those of another format
-        found = {form: files for form, suffix in ((TokenFiles, ".bin"), (JsonLines, ".json")) if (files := ending_in((suffix,)))}
+        lines = [file for file in ending_in((".json",)) if not is_note(file, JsonLines) or _has_lines(file, storage)]
+        found = {form: files for form, files in ((TokenFiles, ending_in((".bin",))), (JsonLines, lines)) if files}
     if len(found) > 1:
         kinds = " and ".join(
             f"{counted(len(files), 'file')} of {form.name} (as {files[0].name})" for form, files in found.items()
@@ -34,7 +63,32 @@ def choose(listed: list[DataFile], options: ReadOptions, source: str) -> tuple[t
         raise DataError(f"{source}: expected files of one format, got {kinds}; choose by a pattern, as in FOLDER/**/*.parquet")
     if not found:
         expected = "tokens in .npy or .bin files" if options.context else ", ".join(form.name for form in formats)
-        advice = "; for a CSV table see --data csv:PATH" * bool(ending_in((".csv", ".tsv")))
+        advice = "; for a CSV table see --data csv:PATH" if ending_in((".csv", ".tsv")) else ""
         raise DataError(f"{source}: expected {expected}, got {name_list([file.name for file in listed]) or 'no files'}{advice}")
-    ((form, files),) = found.items()
-    return form, with_splits(files, form.splits_by_folder)
+    return found.popitem()
+
+
+def _by_content(form: type[FileFormat], listed: list[DataFile], storage: Storage) -> list[DataFile]:
+    """Return the files of Parquet or of JSON lines, with those that have another usual ending, such as none or .json."""
+    peeked: dict[str, bool] = {}
+
+    def belongs(file: DataFile) -> bool:
+        if file.name.lower().endswith(form.suffixes):
+            return True
+        series = re.sub(r"[0-9a-f]*\d[0-9a-f]*", "0", file.name)  # one file of a series is opened
+        if series not in peeked and form is Parquet:
+            peeked[series] = bool(_MAYBE_PARQUET.search(file.name)) and storage.read(file, 0, min(file.size, 4)) == b"PAR1"
+        elif series not in peeked:
+            peeked[series] = file.name.lower().endswith(".json") and _has_lines(file, storage)
+        return peeked[series]
+
+    return list(filter(belongs, listed))
+
+
+def _has_lines(file: DataFile, storage: Storage) -> bool:
+    """Return whether a file begins with a line of one JSON object, and goes on with another."""
+    first, _, rest = storage.read(file, 0, min(file.size, _PEEK_BYTES)).partition(b"\n")
+    try:
+        return rest.lstrip().startswith(b"{") and isinstance(json.loads(first), dict)
+    except (ValueError, RecursionError):
+        return False

@@ -1,0 +1,70 @@
+"""Checksums of shards at a bounded cost, which reveal files that were copied or written again.
+
+Stored states and checkpoints hold digests of these checksums, so the constants and the choice of bytes must not change.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+
+import xxhash
+
+from hpcai.core.text import printable
+from hpcai.data.loading.formats.format import FileShard
+from hpcai.data.loading.storage import DataFile, Storage, StorageError
+
+SOURCE_BYTES = 8 << 20
+"""The bytes that are read for the checksums of a source, in equal parts from its shards."""
+
+MIN_BYTES = 16 << 10
+"""The least part of a file. It reaches beyond the zeros at the end of a tar."""
+
+MAX_PIECES = 8
+PIECE_BYTES = 64 << 10
+
+FOLDER_SHARDS = 64
+"""In a folder of images or sounds only this many shards have a checksum, since the start opens no others."""
+
+
+def budget_of(shards: int) -> int:
+    """Return the most bytes that a checksum reads of a file, in a source of this many shards."""
+    return max(MIN_BYTES, SOURCE_BYTES // shards)
+
+
+def checksum(storage: Storage, files: Sequence[DataFile], budget: int) -> int:
+    """Return a hash of the files' sizes and of `budget` bytes of each, spread evenly from the end, where footers lie."""
+    state = xxhash.xxh3_64()
+    for file in files:
+        state.update(file.size.to_bytes(8, "little"))
+        pieces = 1 if file.size <= budget else max(1, min(MAX_PIECES, budget // PIECE_BYTES))
+        length = min(file.size, budget // pieces)
+        for piece in range(pieces):
+            stop = file.size - piece * (file.size - length) // max(1, pieces - 1)
+            state.update(storage.read(file, stop - length, stop))
+    return int(state.intdigest())
+
+
+def require_unchanged(storage: Storage, shard: FileShard, file: DataFile, expected: int, budget: int, symptom: str) -> None:
+    """Raise StorageError if a file has another content than at the start. One that was only touched or copied passes.
+
+    Args:
+        expected: the shard's checksum at the start; 0 if it has none.
+        budget: as for `checksum`.
+        symptom: the error of reading the file, if there was one.
+    """
+    now = storage.if_modified(file, surely=bool(symptom))
+    if now is None:
+        return
+    if now.size != file.size or (expected and checksum(storage, shard.files, budget) != expected):
+        raise StorageError(
+            f"{file.path} was written again while it was in use: {symptom or 'expected its content at the start, got another'}; "
+            "restore the file, or start anew"
+        )
+    is_proven = expected and file.size <= budget
+    if not is_proven and not storage.has_warned:
+        storage.has_warned = True
+        message = f"{printable(file.path)} was modified while in use; unless it was only touched, its samples have changed"
+        warnings.warn(message, stacklevel=1)
+    if expected:
+        storage.accepted[file.path] = now.version
