@@ -52,6 +52,12 @@ def ready(tmp_path_factory):
     return runs, written(folder / "new.csv", new), new
 
 
+def training_table(ready):
+    """As `ready`, with the table that the models were trained on."""
+    runs, new, _ = ready
+    return runs, new.replace("new.csv", "train.csv"), columns(300, 0)
+
+
 def scores(path, table):
     """What a model says of a table, by plain numpy: numbers are standardised, and each category has a column of its own."""
     saved = hpcai.load(path)
@@ -106,10 +112,10 @@ def test_a_regression_target_is_in_the_unit_of_the_data(ready):
 
 
 def test_rows_for_testing_have_the_numbers_that_they_have_in_the_table(ready, tmp_path):
-    runs, new, table = ready
+    runs, new, table = training_table(ready)
     for label, expected in (("size", probabilities(runs["size"], table).max(1)), ("price", prices(runs["price"], table))):
         columns = predictions(runs[label], new, top=int(label == "size"), rows="test").columns
-        assert len(columns["row"]) == ROWS // 5
+        assert len(columns["row"]) == 300 // 5
         assert (np.diff(columns["row"]) > 0).all()
         values = columns["probability_1" if label == "size" else "prediction"]
         assert np.allclose(values, expected[columns["row"] - 1], rtol=1e-4)
@@ -127,7 +133,7 @@ def judged(predicted, true):
 
 @pytest.mark.parametrize("rows", ["all", "test"])
 def test_metrics_of_classes_are_those_of_the_rows_asked_for(ready, tmp_path, capsys, rows):
-    runs, new, table = ready
+    runs, new, table = ready if rows == "all" else training_table(ready)
     kept = slice(None) if rows == "all" else predictions(runs["size"], new, rows="test").columns["row"] - 1
     loss, accuracy, confusion = judged(probabilities(runs["size"], table)[kept], table["size"][kept])
     assert main([runs["size"], "--data", new, "--rows", rows, "--summary", str(tmp_path / "made" / "s.json")]) == 0

@@ -296,7 +296,9 @@ class Table:
         expected = {*self.features, *labels, *split}
 
         def open_one(one: Any) -> OpenTable:
-            return _open(one, name, encoding, expected, subset, bool(keep), text_encoding).named_like(expected)
+            table = _open(one, name, encoding, expected, subset, bool(keep), text_encoding).named_like(expected)
+            has_names = encoding["label"]["kind"] == "classes" and not _holds_numbers(encoding["label"])
+            return table.with_class_names(labels[0]) if has_names else table
 
         if isinstance(source, Mapping):
             opened = parts.open_parts(source, open_one)

@@ -133,6 +133,11 @@ def is_time(cells: Cells) -> bool:
     return bool(pa.types.is_timestamp(cells.type) or pa.types.is_date(cells.type))
 
 
+def is_boolean(cells: Cells) -> bool:
+    """Return whether the cells are stored as truth values."""
+    return bool(pa.types.is_boolean(cells.type))
+
+
 def is_float(cells: Cells) -> bool:
     """Return whether the cells are stored as floating-point numbers."""
     return bool(pa.types.is_floating(cells.type))

@@ -33,6 +33,10 @@ BLOCK_ROWS = 1 << 15
 _OBJECT_BYTES = 10
 """The memory that a byte of JSON or of a workbook's XML takes as Python objects."""
 
+_STREAM_START = b"\xff" * 4
+_STREAM_END = _STREAM_START + bytes(4)
+"""The first and last bytes in Arrow's stream format."""
+
 _BY_PANDAS = {".dta": "read_stata", ".sas7bdat": "read_sas", ".xpt": "read_sas"}
 
 
@@ -61,6 +65,8 @@ class OpenTable(NamedTuple):
         dialect: of a text; None for other formats.
         categorical: the columns that the file or DataFrame declares as categorical.
         aliases: for some columns, the name that replaces the header's.
+        classes: by the position of a column of class numbers, their names in the file's schema.
+        decoded: the position of such a column whose cells are read as those names.
     """
 
     name: str
@@ -71,6 +77,8 @@ class OpenTable(NamedTuple):
     rows: str = "data"
     totals_by_name: bool = False
     aliases: Mapping[str, str] = {}
+    classes: Mapping[int, Sequence[str]] = {}
+    decoded: int | None = None
 
     @property
     def names(self) -> list[str]:
@@ -82,6 +90,11 @@ class OpenTable(NamedTuple):
         aliases = {column: name for name, column in match_names(wanted, unique_names(self.header.names)).items()}
         return self._replace(aliases=aliases, categorical=[aliases.get(name, name) for name in self.categorical])
 
+    def with_class_names(self, label: str) -> OpenTable:
+        """Return the table with names for the class numbers of a label, if the file has some."""
+        column = match_names([label], self.names).get(label)
+        return self._replace(decoded=next((i for i in self.classes if self.names[i] == column), None))
+
     def blocks(self) -> Iterator[Callable[..., RowBlock]]:
         """Yield a function for each block that reads its rows. It may be given `numeric`: see PendingBlock.
 
@@ -92,12 +105,25 @@ class OpenTable(NamedTuple):
 
     def _read(self, pending: PendingBlock, is_first: bool, numeric: tuple[int, ...] = ()) -> RowBlock:
         block = pending.read(() if pending.is_last else numeric)
+        if self.decoded is not None and pa.types.is_integer(block.columns[self.decoded].type):
+            block = _with_class_names(self.name, block, self.decoded, self.classes[self.decoded])
         if self.rows == "all":
             return block
         keeps_gaps = self.rows == "empty"
         if len(block.columns) > 1:
             block = layout.without_empty_rows(block, self.header.names, keeps_gaps)
         return layout.without_footer(block, is_first, keeps_gaps, self.totals_by_name) if pending.is_last else block
+
+
+def _with_class_names(table: str, block: RowBlock, position: int, names: Sequence[str]) -> RowBlock:
+    """Return a block with names in a column of class numbers, where -1 is no label. Raises: DataError."""
+    numbers = block.columns[position].cast(pa.int64(), safe=False).fill_null(-1).to_numpy()
+    if len(wrong := np.flatnonzero((numbers < -1) | (numbers >= len(names)))):
+        place = block.locate(int(wrong[0]))
+        raise DataError(f"{table} {place}: expected one of {len(names):,} class numbers, got {numbers[wrong[0]]}; correct it")
+    columns = [*block.columns]
+    columns[position] = pa.array(["", *names]).take(numbers + 1)
+    return block._replace(columns=columns)
 
 
 def open_file(path: Path, reading: TableReading, earlier_encoding: str = "") -> OpenTable:
@@ -124,7 +150,7 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
     with files.opened(path) as content:
         first = content.read(4096)
     kind = files.kind_of(first)
-    if first.startswith((b"PAR1\x15", b"ARROW1\0")):
+    if first.startswith((b"PAR1\x15", b"ARROW1\0", _STREAM_START)):
         return _open_arrow_file(path, is_parquet=first.startswith(b"PAR1"))
     if suffix := next((suffix for suffix in path.suffixes[-2:] if suffix.lower() in _BY_PANDAS), ""):
         return _open_with_pandas(path, suffix.lower())
@@ -258,16 +284,22 @@ def _seekable(path: Path) -> Iterator[Any]:
 
 
 def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
-    """Open a Parquet or Feather file, which is read batch by batch."""
-    import pyarrow.parquet  # here, since the import takes as long as reading a small CSV file
+    """Open a Parquet or Arrow file, which is read batch by batch."""
+    from hpcai.data.loading.columns import class_names  # here, since the imports take as long as reading a small CSV file
+    from hpcai.data.loading.formats.arrow import open_ipc, open_parquet
 
     with _seekable(path) as file:
         if is_parquet:
-            parquet = pyarrow.parquet.ParquetFile(file)
-            schema, rows = parquet.schema_arrow, parquet.metadata.num_rows
+            parquet = open_parquet(file)
+            schema = parquet.schema_arrow
+            rows = parquet.metadata.num_rows
         else:
-            feather = pa.ipc.open_file(file)
-            schema, rows = feather.schema, sum(feather.get_batch(i).num_rows for i in range(feather.num_record_batches))
+            schema, stored = open_ipc(file)
+            rows = sum(batch.num_rows for batch in stored)
+            file.seek(-len(_STREAM_END), io.SEEK_END)
+            if not file.read().endswith((_STREAM_END, b"ARROW1")):
+                raise DataError(f"{path}: expected the end marker of an Arrow stream, got none after row {rows:,}; copy it again")
+        classes = class_names(schema)
     empty = schema.empty_table().flatten()
 
     def batches() -> Iterator[list[Cells]]:
@@ -275,18 +307,15 @@ def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
             yield [column.combine_chunks() for column in empty.columns]
             return
         with _seekable(path) as file:
-            if is_parquet:
-                stored = pyarrow.parquet.ParquetFile(file, pre_buffer=False).iter_batches(BLOCK_ROWS, use_threads=False)
-            else:
-                reader = pa.ipc.open_file(file)
-                stored = map(reader.get_batch, range(reader.num_record_batches))
+            stored = open_parquet(file).iter_batches(BLOCK_ROWS, use_threads=False) if is_parquet else open_ipc(file)[1]
             for batch in stored:
                 for part in pa.Table.from_batches([batch]).flatten().to_batches(BLOCK_ROWS):
                     part.validate(full=True)
                     yield part.columns
 
     described = _in_memory(str(path), empty.column_names, empty.columns)
-    return described._replace(raw_blocks=lambda: _pending(batches(), rows))
+    by_position = {i: classes[name] for i, name in enumerate(empty.column_names) if classes.get(name)}
+    return described._replace(raw_blocks=lambda: _pending(batches(), rows), classes=by_position)
 
 
 def _open_with_pandas(path: Path, suffix: str) -> OpenTable:
@@ -302,14 +331,8 @@ def _open_with_pandas(path: Path, suffix: str) -> OpenTable:
 def _open_json(path: Path, encoding: str) -> OpenTable:
     """Open JSON lines, a list of objects, or an object of columns. A nested object gives columns such as address.city."""
     content = files.read_bytes(path, available() // _OBJECT_BYTES)
-    decoder, records, position = json.JSONDecoder(), list[Any](), 0
     try:
-        text = content.decode(encoding or "utf-8-sig").rstrip()
-        while position < len(text):
-            while text[position].isspace():
-                position += 1
-            record, position = decoder.raw_decode(text, position)
-            records.append(record)
+        records = _json_values(content.decode(encoding).encode() if encoding else content)
         if len(records) == 1:
             records = _records_of(records[0])
         columns = dict[str, list[Any]]()
@@ -318,13 +341,34 @@ def _open_json(path: Path, encoding: str) -> OpenTable:
                 raise ValueError(f"row {row + 1} is {type(record).__name__}, not an object")
             for name, value in _flattened(record):
                 column = columns.setdefault(name, [])
-                column[row:] = [*[None] * (row - len(column)), value]
+                if len(column) != row:
+                    column[row:] = [None] * (row - len(column))
+                column.append(value)
             if len(columns) * len(records) * 8 > max(1 << 26, 100 * len(content)):
                 raise ValueError(f"its first {row + 1:,} rows have {len(columns):,} different keys")
     except (ValueError, LookupError, RecursionError) as error:
         raise DataError(f"{path}: expected JSON with an object for each row; {printable(str(error)[:200])}") from None
     padded = [cells.from_objects(column + [None] * (len(records) - len(column))) for column in columns.values()]
     return _in_memory(str(path), [*columns], padded)
+
+
+def _json_values(content: bytes) -> list[Any]:
+    """Return the objects of JSON lines, or else the values of a document, which may span lines. Raises: ValueError."""
+    from hpcai.data.loading.formats.json_lines import parse_lines  # here, since CSV files need none of the loader
+
+    if content.startswith(b"{"):
+        with suppress(ValueError):
+            return parse_lines(content, 1, None)
+    text = content.decode("utf-8-sig").rstrip()
+    decoder = json.JSONDecoder()
+    values = []
+    position = 0
+    while position < len(text):
+        while text[position].isspace():
+            position += 1
+        value, position = decoder.raw_decode(text, position)
+        values.append(value)
+    return values
 
 
 def _records_of(document: Any) -> list[Any]:

@@ -44,6 +44,7 @@ class Labels(NamedTuple):
     numbers: Array | None
     names: CodedTexts | None
     present: Array
+    is_boolean: bool = False
 
     @property
     def strata(self) -> Array:
@@ -120,7 +121,7 @@ def read_labels(column: Cells, label: Guess, options: DataOptions, kept: Collect
     present = ~np.isnan(values)
     is_large = bool((np.abs(values) >= MAX_EXACT).any())
     if cells.is_float(column) or not (is_large or cells.is_text(column)) or (label.is_settled and not is_large):
-        return Labels(values, None, present)
+        return Labels(values, None, present, cells.is_boolean(column))
     names = cells.texts(column)
     by_code = np.empty(len(names.values))
     by_code[names.codes] = values
@@ -149,6 +150,8 @@ def encode_labels(labels: Labels, train: Array, others: Array, options: DataOpti
         if like.get("kind") == "classes" and not task and {*labels.numbers[labels.present].tolist()} <= {*like["values"]}:
             task = "classification"  # some of many classes would look like a quantity
         targets = make_targets(labels.numbers[train], labels.numbers[others], task)
+        if targets.classes and labels.is_boolean:
+            return targets._replace(encoding=targets.encoding | {"boolean": True})
         if not targets.classes or labels.names is None:
             return targets
     assert labels.names is not None
@@ -167,4 +170,5 @@ def numbered_like(model: DataSpec, targets: Targets) -> Targets:
     if classes == own:
         return targets
     numbers = np.array(class_positions(own, classes))
-    return class_targets(numbers[targets.train], numbers[targets.test], classes, requested=True)
+    renumbered = class_targets(numbers[targets.train], numbers[targets.test], classes, requested=True)
+    return renumbered._replace(encoding=targets.encoding | renumbered.encoding) if {*classes} <= {0, 1} else renumbered

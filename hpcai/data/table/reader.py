@@ -69,6 +69,8 @@ def _read_parts(name: str, opened: Sequence[TablePart], options: DataOptions, kn
     """Return the data set of some files or DataFrames. known: see `table_dataset`."""
     opened = [part._replace(table=named_like_model(part.table, options)) for part in opened]
     roles = find_roles(opened[0].table, options)
+    if roles.classes:
+        opened = [part._replace(table=part.table.with_class_names(roles.labels[0])) for part in opened]
     usable = [part for part in opened if parts.is_usable(part, roles.labels)]
     table = parts.join(name, usable, {*filter(roles.is_read, opened[0].table.names)})
     dataset = table_dataset(name, table, options, known)
@@ -317,7 +319,7 @@ def _record(split: _TableSplit, x: featurize.TableFeatures, y: Targets, is_hashe
 def _targets(table: str, judged: JudgedTable, rows: RowSplit, roles: ColumnRoles, options: DataOptions) -> Targets:
     """Encode the labels. Raises: DataError."""
     targets = list[Targets]()
-    model = DataSpec.parse(options.like or {})
+    model = DataSpec.parse(options.like or {"label": {"kind": "classes", "values": roles.classes}})
     earlier = {label["name"]: label for label in label_columns(roles.like["label"])} if roles.like else {}
     for name in roles.labels:
         try:

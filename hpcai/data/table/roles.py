@@ -16,7 +16,9 @@ from hpcai.errors import DataError, UsageError
 
 
 class ColumnRoles(NamedTuple):
-    """kinds: of the columns whose kind is not guessed, each with the reason. like: the encoding that the table follows."""
+    """kinds: of the columns whose kind is not guessed, each with the reason. like: the encoding that the table follows.
+    classes: of the label, if the file lists them.
+    """
 
     labels: list[str]
     group: str
@@ -25,6 +27,7 @@ class ColumnRoles(NamedTuple):
     kinds: dict[str, tuple[str, str]]
     like: dict[str, Any] | None
     notes: tuple[str, ...] = ()
+    classes: Sequence[str] = ()
 
     def is_read(self, column: str) -> bool:
         """Return whether the cells of a column are needed."""
@@ -111,9 +114,20 @@ def find_roles(table: OpenTable, options: DataOptions) -> ColumnRoles:
     kinds = {name: kind for name, kind in kinds.items() if name not in (group, weight) and (like or name not in labels)}
     if like and (used := [name for name in map(source_name, like["columns"]) if name in (group, weight)]):
         raise DataError(f"column {used[0]!r} is a feature of the checkpoint's model, and cannot give groups or weights")
-    return ColumnRoles(
-        labels, group, time, weight, kinds | {name: (kind, "as given") for name, kind in given.items()}, like, notes
-    )
+    kinds |= {name: (kind, "as given") for name, kind in given.items()}
+    classes = _listed_classes(table, labels, options) if all(given.get(label) != "number" for label in labels) else ()
+    if classes:
+        kinds[labels[0]] = "category", ""
+    return ColumnRoles(labels, group, time, weight, kinds, like, notes, classes)
+
+
+def _listed_classes(table: OpenTable, labels: Sequence[str], options: DataOptions) -> Sequence[str]:
+    """Return the names that the file gives to the label's classes, unless this run or the earlier one takes their numbers."""
+    model = DataSpec.parse(options.like or {})
+    took_numbers = options.like is not None and not any(isinstance(name, str) for name in model.class_names)
+    if len(labels) != 1 or options.task == "regression" or took_numbers:
+        return ()
+    return table.classes.get(table.names.index(labels[0]), ())
 
 
 def _columns(names: Sequence[str]) -> str:
