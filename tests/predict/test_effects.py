@@ -40,7 +40,7 @@ def written(path, table):
 def ready(tmp_path_factory):
     """Linear models of a class and of a quantity, and a table that neither has seen."""
     folder = tmp_path_factory.mktemp("ready")
-    data = f"csv:{written(folder / 'train.csv', columns(300, 0))}"
+    data = f"csv:{written(folder / 'train.csv', columns(ROWS, 0))}"
     common = {"categorical_columns": ("kind",), "hidden": (8,), "steps": 60, "lr": 0.05}
     runs = {}
     for label, other in (("size", "price"), ("price", "size")):
@@ -55,7 +55,7 @@ def ready(tmp_path_factory):
 def training_table(ready):
     """As `ready`, with the table that the models were trained on."""
     runs, new, _ = ready
-    return runs, new.replace("new.csv", "train.csv"), columns(300, 0)
+    return runs, new.replace("new.csv", "train.csv"), columns(ROWS, 0)
 
 
 def scores(path, table):
@@ -115,7 +115,7 @@ def test_rows_for_testing_have_the_numbers_that_they_have_in_the_table(ready, tm
     runs, new, table = training_table(ready)
     for label, expected in (("size", probabilities(runs["size"], table).max(1)), ("price", prices(runs["price"], table))):
         columns = predictions(runs[label], new, top=int(label == "size"), rows="test").columns
-        assert len(columns["row"]) == 300 // 5
+        assert len(columns["row"]) == ROWS // 5
         assert (np.diff(columns["row"]) > 0).all()
         values = columns["probability_1" if label == "size" else "prediction"]
         assert np.allclose(values, expected[columns["row"] - 1], rtol=1e-4)
@@ -261,7 +261,7 @@ CHANGES = {"top": {"top": 1}, "rows": {"rows": "test"}, "labels": {"labels": Fal
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_restart_with_other_inputs_predicts_everything_again(ready, tmp_path, monkeypatch, change):
-    runs, _, table = ready
+    runs, _, table = training_table(ready) if change == "rows" else ready
     new = tmp_path / "new.csv"
     written(new, table)
     killed(monkeypatch, runs["size"], str(new), tmp_path / "o.csv")
