@@ -31,6 +31,7 @@ from hpcai.data.table.names import (
     match_names,
     normalize_name,
     source_name,
+    unique_names,
 )
 from hpcai.data.table.split_record import ROWS, SplitRecord, are_same_rows, checksum, signatures
 from hpcai.errors import DataError
@@ -326,7 +327,7 @@ class Table:
         has_numbers = any(column["kind"] == "number" for column in encoding["columns"])
         if self.table.rows == "data" and subset == "all" and not has_numbers and not self.labels:
             self.table = self.table._replace(rows="empty")  # a missing category is a category, so any row can be predicted
-        self.kept = _kept_columns(self.table._replace(aliases={}), keep)
+        self.kept = kept_columns(self.table.name, unique_names(self.table.header.names), keep)
         kept = {column: self.table.aliases.get(column, column) for column in self.kept}
         head, _ = columns.read_head(self.table, {*self.features, *self.labels, *self.split_labels, *split, *kept.values()}, 1)
         self.no_rows = {column: cells.kept(head[alias][:0]) for column, alias in kept.items()}
@@ -462,16 +463,14 @@ def _open(
     return formats.open_file(source, reading, encoding.get("text_encoding", ""))
 
 
-def _kept_columns(table: OpenTable, keep: Sequence[str]) -> list[str]:
+def kept_columns(table: str, names: Sequence[str], keep: Sequence[str]) -> list[str]:
     """Return the columns that --keep-columns names. Raises: DataError."""
-    kept, patterns = find_columns(keep, table.names)
+    kept, patterns = find_columns(keep, names)
     for pattern in patterns:
-        matching = [name for name in table.names if fnmatchcase(name, pattern)]
-        matching = matching or [name for name in table.names if fnmatchcase(name.casefold(), pattern.casefold())]
+        matching = [name for name in names if fnmatchcase(name, pattern)]
+        matching = matching or [name for name in names if fnmatchcase(name.casefold(), pattern.casefold())]
         if not matching:
-            raise DataError(
-                f"{table.name} has no column {printable(pattern)!r} to keep; its columns are {list_columns(table.names)}"
-            )
+            raise DataError(f"{table} has no column {printable(pattern)!r} to keep; its columns are {list_columns(names)}")
         kept += matching
     return [*dict.fromkeys(kept)]
 
