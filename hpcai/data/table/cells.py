@@ -304,7 +304,10 @@ def dates(cells: Cells, notation: Notation) -> ParsedCells:
 def _midnights(texts: Cells, order: str) -> Array:
     """Return dates without a time of day as seconds since 1970; NaN for other texts."""
     values = np.full(len(texts), np.nan)
+    may_name_months = (matches(texts, r"\d") & matches(texts, r"[^-/.\d]")).any()
     for pattern, form in _DATE_FORMS[order]:
+        if "%b" in form and not may_name_months:  # a pattern with letters takes milliseconds to compile
+            continue
         if len(rows := np.flatnonzero(matches(texts, pattern))):
             fields = pc.replace_substring_regex(texts.take(rows), "[-/., ]+", " ")
             times = pc.strptime(fields, form, "s", error_is_null=True)
