@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Generator, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -23,6 +23,8 @@ from hpcai.data.source import BatchDivision, SampleSource, take_samples
 from hpcai.data.transforms import Transform
 from hpcai.errors import DataError
 
+T = TypeVar("T")
+
 Convert = Callable[[dict[str, Array]], tuple[Array, Array]]
 
 
@@ -30,6 +32,7 @@ class FileSource(SampleSource):
     """The samples of a feed. Only `share` applies the transforms that are for training.
 
     Attributes:
+        steps: all transforms.
         window: about the number of samples that are shuffled together; 0 for none.
         plain: decodes samples without the transforms that are for training only.
         convert: returns x and the targets for samples by column.
@@ -42,6 +45,7 @@ class FileSource(SampleSource):
 
     def __init__(self, feed: Feed, steps: Sequence[Transform] = (), workers: int = 2, window: int = 0):
         self.feed = feed
+        self.steps = steps
         self.window = window
         self.plain = Decoder(feed.index, [step for step in steps if isinstance(step, OwnFunction) or not step.random])
         self._decoder = Decoder(feed.index, steps)
@@ -71,23 +75,21 @@ class FileSource(SampleSource):
     def take(self, index: Array) -> tuple[Array, Array]:
         """See Samples."""
         ids = np.asarray(index, np.int64)
-        return self._converted(self.values(ids), ids)
+        return self.encoded(self.convert, self.values(ids), ids)
 
     def read(self, index: Array, buffer: Array, phase: int = 0) -> tuple[Array, Array]:
         """See SampleSource."""
         return take_samples((self,), index, buffer.dtype)
 
-    def _converted(self, values: dict[str, Array], ids: Array) -> tuple[Array, Array]:
-        """Return x and the targets. Raises: DataError, which names the first sample that does not fit."""
+    def encoded(self, encode: Callable[[dict[str, Array]], T], values: dict[str, Array], ids: Array) -> T:
+        """Return encode(values) for the samples `ids`. Raises: DataError, which names the first sample that does not fit."""
         try:
-            return self.convert(values)
+            return encode(values)
         except DataError:
             for row, sample in enumerate(ids.tolist()):
                 cells = {name: column[row : row + 1] for name, column in values.items()}
                 try:
-                    self.convert(
-                        {name: forms.as_column([*cell]) if cell.dtype == object else cell for name, cell in cells.items()}
-                    )
+                    encode({name: forms.as_column([*cell]) if cell.dtype == object else cell for name, cell in cells.items()})
                 except DataError as error:
                     raise DataError(f"{self.feed.index.describe(sample)}: {error}") from None
             raise
@@ -96,7 +98,7 @@ class FileSource(SampleSource):
         """See SampleSource."""
         fetch = self._fetch_alone if self._is_asynchronous else self._fetch_together
         decoded = fetch(step, division, functools.partial(division.bounds, part))
-        x, target = self._converted(decoded.values, decoded.ids)
+        x, target = self.encoded(self.convert, decoded.values, decoded.ids)
         if x.dtype.kind == "f":
             x = x.astype(buffer.dtype, copy=False)
         return x, target, decoded.ids, decoded.total
