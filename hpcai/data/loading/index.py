@@ -21,6 +21,7 @@ from hpcai.core.xp import Array
 from hpcai.data.loading import changes, partitions, records
 from hpcai.data.loading import columns as forms
 from hpcai.data.loading.columns import FileColumn, MissingValues, Rows
+from hpcai.data.loading.formats.folders import ImageFolder
 from hpcai.data.loading.formats.format import FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.formats.mds import Mds
 from hpcai.data.loading.listing import Listing, each_split
@@ -139,6 +140,8 @@ class SourceIndex:
             done += 1
 
     def _require_unchanged(self, block: int, symptom: str) -> None:
+        if isinstance(self.format, ImageFolder) and not self.format.options.wants(self.format.kind):
+            return  # only the names are used
         number = int(self.shard_numbers[block])
         shard = self.shards[number]
         budget = changes.budget_of(len(self.shards))

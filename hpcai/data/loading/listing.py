@@ -29,13 +29,13 @@ NAMED_FILES = 3
 NOTES = "of notes, metadata or caches"
 """The only reason to leave files out that causes no warning."""
 
-_HIDDEN = re.compile(r"(?<=/)(\.[^/]*|(_temporary|__MACOSX)(?=/)|cache-[0-9a-f]{16}[^/]*\.arrow$)")
+_HIDDEN = re.compile(r"/(\.[^/]*|(_temporary|__MACOSX)(?=/)|cache-[0-9a-f]{16}[^/]*\.arrow$)")
 """The names that programs keep for themselves, as macOS, Spark and Hugging Face's `datasets` do."""
 
-_UNDERSCORED = re.compile(r"(?<=/)_[^/=]*((?=/)|\.(parquet|arrow|feather)$)")
+_UNDERSCORED = re.compile(r"/(_[^/=]*((?=/)|\.(parquet|arrow|feather)$))")
 """The names that pyarrow and Spark skip."""
 
-_TABLE_LOG = re.compile(r"(^|/)(_delta_log/|\.hoodie(/|$)|metadata/[^/]*\.metadata\.json$)")
+_TABLE_LOG = re.compile(r"/(_delta_log/|\.hoodie(/|$)|metadata/[^/]*\.metadata\.json$)")
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 
 
@@ -100,11 +100,11 @@ class Listing:
         written = self._places[file.path].split("/")
         start = len(os.path.commonprefix([written, location(file.path).split("/")]))  # noqa: RUF071
         below = "/".join(["", *location(file.path).split("/")[start:]])
-        parts = (match[0] for match in pattern.finditer(below))
+        parts = (match[1] for match in pattern.finditer(below))
         return any(not any(own[:1] == part[0] and fnmatch.fnmatchcase(part, own) for own in written[start:]) for part in parts)
 
     def _choose_format(self, storage: Storage, form: type[FileFormat] | None) -> None:
-        if log := next((file for file in self.files if _TABLE_LOG.search(file.name)), None):
+        if log := next((file for file in self.files if _TABLE_LOG.search(f"/{file.name}")), None):
             raise DataError(
                 f"{log.path} is the log of a Hudi, Delta or Iceberg table, whose folder keeps deleted rows too; "
                 "expected plain files: give the list of the table's present files"
@@ -119,8 +119,9 @@ class Listing:
         self.form = form
         names = {file.name for file in own}
         if self.form.splits_by_folder:  # a class may be named _silence_, so only copies are left out
-            underscored &= {file.path for file in own if re.sub("(?<![^/])_[^/]*/", "", file.name) in names}
-        if any(file.path not in underscored for file in own):
+            suspects = (file for file in own if file.path in underscored)
+            underscored = {file.path for file in suspects if re.sub("(?<![^/])_[^/]*/", "", file.name) in names}
+        if underscored and any(file.path not in underscored for file in own):
             self._drop("whose name or folder begins with _", lambda file: file.path in underscored and file.name in names)
             self._drop(NOTES, lambda file: file.path in underscored)
         self._drop(NOTES, lambda file: file.name not in names and table.is_note(file, self.form))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import json
+import os
 import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
@@ -120,11 +121,15 @@ def absent_by_total(files: Iterable[DataFile]) -> Iterator[tuple[DataFile, str]]
                     f"expected the shards of one series, got {(first if twin is file else twin).path} and {file.path}; "
                     "delete the older series, or choose one by a pattern"
                 )
+    bases = collections.Counter(os.path.basename(match[0]) for members in series.values() for _, match in members.values())
     for members in series.values():
         file, match = next(iter(members.values()))
         total = int(match[4])
         numbers = range(1, total + 1) if total in members else range(total)
-        yield from ((file, _renumbered(file.name, match, number)) for number in numbers if number not in members)
+        is_unique = all(bases[os.path.basename(member[0])] == 1 for _, member in members.values())
+        for name in (_renumbered(file.name, match, number) for number in numbers if number not in members):
+            if not (is_unique and bases[os.path.basename(unpacked_name(name))]):  # folders may divide one series among them
+                yield file, name
 
 
 def absent_by_number(files: list[DataFile]) -> Iterator[tuple[DataFile, str]]:

@@ -25,7 +25,7 @@ _WORDS = rf"(?i:({'|'.join(sorted(SPLITS, key=len, reverse=True))})(?:set|data)?
 _WORD = re.compile(rf"(?<![A-Za-z]){_WORDS}(?![A-Za-z])")
 _CAMEL_WORD = re.compile(rf"(?:(?<![A-Za-z])|(?=[A-Z][a-z])){_WORDS}(?![a-z])")
 _GLUED_WORD = re.compile(_WORDS)
-_SPLIT_KEY = re.compile("split|set|fold|partition|stage|phase", re.IGNORECASE)
+_SPLIT_KEYS = {"split", "set", "subset", "dataset", "fold", "partition", "stage", "phase"}
 
 
 def splits_named(text: str) -> str:
@@ -52,7 +52,7 @@ def with_splits(files: list[DataFile], by_folder: bool) -> list[DataFile]:
     """
     common = os.path.commonprefix([file.name for file in files])  # noqa: RUF071
     top = common.rfind("/") + 1
-    files = [file._replace(inner=file.name[top:]) for file in files]
+    files = [file.marked("", file.name[top:]) for file in files]
     names = "/".join(file.name for file in files).lower()
     possible = {split for word, split in SPLITS.items() if word in names}
     if not possible:
@@ -61,13 +61,13 @@ def with_splits(files: list[DataFile], by_folder: bool) -> list[DataFile]:
     marked = _by_top_folder(files) if by_folder else _by_name(files, shared)
     if len(_present(marked)) < 2 <= len(possible):
         marked = next(_rarer_layouts(files, shared, by_folder), marked)
-    words = list(_WORD.finditer(_masked(files[0].name, set()), 0, top if by_folder else len(common)))
+    words = list(_WORD.finditer(_masked(files[0].name, _SPLIT_KEYS), 0, top if by_folder else len(common)))
     if _present(marked) or not words:
         return marked
     split = _joined(words[-1:])
     start = max(0, words[-1].start() - top)
     stop = max(0, words[-1].end() - top)
-    return [file._replace(split=split, inner=file.inner[:start] + file.inner[stop:]) for file in files]
+    return [file.marked(split, file.inner[:start] + file.inner[stop:]) for file in files]
 
 
 def _rarer_layouts(files: list[DataFile], shared: int, by_folder: bool) -> Iterator[list[DataFile]]:
@@ -106,18 +106,18 @@ def _by_folder(file: DataFile, depth: int) -> DataFile:
     find = _WORD.search if below > 1 else _WORD.fullmatch  # a folder of files such as test_tube is a class
     if below < 1 or not (word := find(parts.pop(depth))):
         return file
-    return file._replace(split=_joined([word]), inner="/".join(parts))
+    return file.marked(SPLITS.get(word[1].lower(), ""), "/".join(parts))
 
 
 def _by_name(files: list[DataFile], shared: int) -> list[DataFile]:
-    """A partition such as vehicle=train marks a split only if nothing else does, and if its other values mark splits too."""
+    """Partitions mark splits only if nothing else does: by a key such as "split", or by several values, unlike vehicle=train."""
     marked = _by_words(files, _WORD, shared, set())
     if _present(marked):
         return marked
     splits = collections.defaultdict(set)
     for key, value in {pair for file in files for pair in PARTITION.findall(file.inner)}:
         splits[key].add(splits_named(value))
-    keys = {key for key, found in splits.items() if "train" in found and len(found - {""}) > 1}
+    keys = {key for key, found in splits.items() if key.lower() in _SPLIT_KEYS or found - {""} > {"train"}}
     return _by_words(files, _WORD, shared, keys) if keys else marked
 
 
@@ -129,15 +129,14 @@ def _by_words(files: list[DataFile], pattern: re.Pattern[str], shared: int, keys
         words = list(pattern.finditer(_masked(inner, keys), shared))
         for word in reversed(words):
             inner = inner[: word.start()] + inner[word.end() :]
-        marked.append(file._replace(split=_joined(words), inner=inner))
+        marked.append(file.marked(_joined(words), inner))
     return marked
 
 
 def _masked(name: str, keys: set[str]) -> str:
-    """Return a name with blanks for its partitions, except for the values of these keys and of keys such as "split"."""
+    """Return a name with blanks for its partitions, except for the values of these keys."""
 
     def mask(folder: re.Match[str]) -> str:
-        marks = folder[1] in keys or _SPLIT_KEY.search(folder[1])
-        return (folder[2] if marks else "").rjust(len(folder[0]))
+        return (folder[2] if folder[1] in keys else "").rjust(len(folder[0]))
 
     return PARTITION.sub(mask, name) if "=" in name else name

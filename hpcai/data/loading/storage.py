@@ -43,6 +43,8 @@ CHECKED_EVERY = 16
 ARCHIVES_KEPT = 16
 """The most archives of chained URLs that a rank keeps open."""
 
+_FILE = "file://"
+
 _CHAIN = re.compile(r"((?:\w+::)*)(.*?)(::(?![0-9a-f:]*\]).*)?", re.DOTALL)
 """A URL's caches, its own part, and its archive, as in simplecache::zip://a.parquet::s3://b/c.zip."""
 
@@ -76,6 +78,10 @@ class DataFile(NamedTuple):
     split: str = ""
     inner: str = ""
     version: int = 0
+
+    def marked(self, split: str, inner: str) -> DataFile:
+        """Return the file with this split and inner name."""
+        return DataFile(self.path, self.name, self.size, split, inner, self.version)
 
     @property
     def is_remote(self) -> bool:
@@ -136,13 +142,15 @@ class Storage:
         """Return the sorted files at a path, below a folder, or that a pattern matches. A local hidden folder is one entry."""
         if "://" not in place:
             return self.retrying(place, lambda: _find_local(place))
+        if place.startswith(_FILE):  # fsspec does not follow links
+            return [entry._replace(path=_FILE + entry.path) for entry in self.find(self._locate(place)[1])]
         caches, _, archive = _chain(place)
 
         def listed() -> list[FoundFile]:
             system, key = self._locate(place)
             is_pattern = "*" in key if is_http(key) else glob.has_magic(key)
             entries = system.glob(key, detail=True) if is_pattern else system.find(key, detail=True)
-            files = {path: info for path, info in entries.items() if info.get("type", "file") == "file" and path[-1:] != "/"}
+            files = {path: info for path, info in entries.items() if info.get("type") != "directory" and path[-1:] != "/"}
             if not files and not is_pattern and system.isfile(key):
                 files = {key: {}}
             found = []
@@ -160,19 +168,20 @@ class Storage:
 
     def if_modified(self, file: DataFile, surely: bool) -> FoundFile | None:
         """Return a file's present state, if that is not the listed one. surely: whether to ask in any case; see CHECKED_EVERY."""
+        is_local = not file.is_remote or file.path.startswith(_FILE)
 
         def look() -> FoundFile:
-            if not file.is_remote:
-                return _found(file.path, os.stat(file.path), "")
+            if is_local:
+                return _found(file.path, os.stat(file.path.removeprefix(_FILE)), "")
             with self._borrow(file.path) as (system, key):
                 info = system.info(key)
             return FoundFile(file.path, info.get("size") or file.size, _remote_version(info))
 
         if not file.version:
             return None
-        if file.is_remote and not surely and (reads := next(self._remote_reads)) >= CHECKED_FIRST and reads % CHECKED_EVERY:
+        if not is_local and not surely and (reads := next(self._remote_reads)) >= CHECKED_FIRST and reads % CHECKED_EVERY:
             return None
-        now = self.retrying(file.path, look, self.timeout_s if file.is_remote else None)
+        now = self.retrying(file.path, look, None if is_local else self.timeout_s)
         return None if (now.size, now.version) == (file.size, self.accepted.get(file.path, file.version)) else now
 
     def read(self, file: DataFile, start: int = 0, stop: int | None = None) -> bytes:
@@ -298,9 +307,9 @@ def _find_local(place: str) -> list[FoundFile]:
     resolve = functools.cache(os.path.realpath)
     found: set[FoundFile] = set()
     for path in [place] if os.path.exists(place) else glob.glob(place, recursive=True):
-        folder, name = os.path.split(path)
+        folder, _, name = path.rstrip("/").rpartition("/")
         status = os.lstat(path)
-        real = os.path.join(resolve(folder), name)
+        real = f"{resolve(folder or '/').rstrip('/')}/{name}"
         if stat.S_ISLNK(status.st_mode):
             status = os.stat(path)
             real = _target(real, resolve)

@@ -11,6 +11,7 @@ import pyarrow.parquet as pq
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.data.__main__ import main
 from hpcai.data.loading import reading
 
 
@@ -105,6 +106,11 @@ def whole(source, **options):
     """Return all samples in the order of the files, as one batch."""
     (batch,) = alone(source, 10**6, shuffle=False, **options)
     return batch
+
+
+def command(*words):
+    """Return the exit code of `hpcai data` on one rank."""
+    return main([*map(str, words)], threads.alone())
 
 
 def divide_finely(monkeypatch):

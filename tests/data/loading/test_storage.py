@@ -130,3 +130,14 @@ def test_a_file_on_a_web_server(server, s3, tmp_path, query):
     s3.mkdirs("web", exist_ok=True)
     s3.put(str(files.parquet(tmp_path, [50]) / "part-000.parquet"), "web/a.parquet", ACL="public-read")
     assert files.check(files.whole(f"{server[1]}/web/a.parquet{query}")) == [*range(50)]
+
+
+@pytest.mark.slow
+def test_an_object_that_is_written_again_is_noticed(s3):
+    s3.mkdirs("again", exist_ok=True)
+    s3.pipe("again/a.jsonl", b'{"a": 1}\n')
+    loader = files.alone("s3://again", cache=False)
+    assert loader.feed.index.format.storage.if_modified(loader.feed.index.shards[0].files[0], surely=True) is None
+    s3.pipe("again/a.jsonl", b'{"a": 2}\n')
+    with pytest.raises(DataError, match="a.jsonl was written again"):
+        list(loader)

@@ -43,9 +43,10 @@ def choose(
 ) -> tuple[type[FileFormat], list[DataFile]]:
     """Return the format of a source, and its files of that format. Raises: DataError."""
     storage = storage or Storage()
+    names = [file.name.lower() for file in listed]
 
     def ending_in(suffixes: tuple[str, ...]) -> list[DataFile]:
-        return [file for file in listed if file.name.lower().endswith(suffixes)]
+        return [file for file, name in zip(listed, names, strict=True) if name.endswith(suffixes)]
 
     formats = (TokenFiles,) if options.context else FORMATS
     found = {form: files for form in formats if (files := ending_in(form.suffixes))}
