@@ -116,7 +116,10 @@ class SourceIndex:
         return [*self.left_out, describe_broken(self.broken, self.samples)] if self.broken else [*self.left_out]
 
     def read(self, block: int) -> Iterator[Rows | Broken]:
-        """Yield a block's rows in parts; a Broken ends them. Raises: StorageError, and DataError for values that don't fit."""
+        """Yield a block's rows in parts; a Broken ends them. A rewritten file is noticed after the last part.
+
+        Raises: StorageError, and DataError for values that don't fit.
+        """
         shard = self.shards[self.shard_numbers[block]]
         number = int(self.block_numbers[block])
         place = functools.partial(self.format.describe, shard, number)
@@ -133,11 +136,13 @@ class SourceIndex:
                 raise
 
         while (part := _attempt(self.format.storage, place, next_part, int(self.rows[block]))) is not None:
-            self._require_unchanged(block, part.reason if isinstance(part, Broken) else "")
-            yield part
             if isinstance(part, Broken):
+                self._require_unchanged(block, part.reason)
+                yield part
                 return
+            yield part
             done += 1
+        self._require_unchanged(block, "")
 
     def _require_unchanged(self, block: int, symptom: str) -> None:
         if isinstance(self.format, ImageFolder) and not self.format.options.wants(self.format.kind):
@@ -157,7 +162,7 @@ class SourceIndex:
             (count,) = {len(cells) for cells in values.values()} or {expected}
             start = stop
             stop += count
-            if stop > expected or (stop < expected and not self.format.streams_blocks):
+            if stop > expected:
                 break
             values |= {column.name: partitions.cells_of(shard.files[0], column, count) for column in self.partitions}
             rows = forms.held_rows(self.columns, values, count)
