@@ -16,6 +16,7 @@ from hpcai.errors import UsageError
 from hpcai.train.elastic import newcomers
 from hpcai.train.options.parser import parse
 from hpcai.train.rehearsal import dry_run
+from hpcai.train.setup import memory_check
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
@@ -168,6 +169,13 @@ def test_rehearsals_read_files(folder, tmp_path, capsys, flag, words):
     options = parse([flag, "--data", f"data-files:{folder}", "--hidden", "8", "--run-dir", str(tmp_path)])
     threads.run(2, lambda comm: dry_run.run(options, comm))
     assert words in capsys.readouterr().out
+
+
+def test_the_memory_check_counts_a_cache_that_is_not_yet_filled(folder, tmp_path, monkeypatch):
+    monkeypatch.setattr(memory_check, "pools", lambda: [memory_check.MemoryPool("here", "here", 50_000)])
+    fit(1, (*arrays(COUNT), *arrays(30)), tmp_path / "a")
+    with pytest.raises(UsageError, match="a smaller --data-memory"):
+        fit(1, f"data-files:{folder}", tmp_path / "b")
 
 
 def unchanged(sample, rng):

@@ -58,12 +58,12 @@ class FileSource(SampleSource):
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state without ranks and samples. The copy reads from storage until it is bound."""
-        return vars(self) | {"feed": (self.feed.index, self.feed.memory), "_batches": None, "_order": None}
+        return vars(self) | {"feed": (self.feed.index, self.feed.memory, self.feed.lent), "_batches": None, "_order": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        index, memory = state["feed"]
-        self.feed = Feed(index, LoaderRanks(), memory, False)
+        index, memory, lent = state["feed"]
+        self.feed = Feed(index, LoaderRanks(), memory, False, lent)
 
     def __len__(self) -> int:
         return self.feed.index.samples
@@ -125,7 +125,13 @@ class FileSource(SampleSource):
             self._order = _EpochOrder(self.feed.index, division.seed, epoch, self.window)
         total = min(division.batch, len(self) - start)
         ids = self._order.ids(start + np.arange(*cut(total)))
-        return self._decoder.decode(Share(self.feed.peek(ids), ids, total), division.seed, epoch)
+        return self._decoder.decode(Share(self.feed.peek(ids, keep=True), ids, total), division.seed, epoch)
+
+    def pending_bytes(self) -> int:
+        """See SampleSource."""
+        if self.feed.is_loaded or not self.feed.caches:
+            return 0
+        return self.feed.index.size // self.feed.ranks.size
 
     def _close(self) -> None:
         if self._batches is not None:
@@ -139,7 +145,7 @@ class FileSource(SampleSource):
         readers = comm.split_by_node() if asynchronous and len(comm.layout.nodes) > 1 else comm
         if getattr(self.feed.ranks, "comm", None) is not readers:
             self.feed.release()
-            self.feed = Feed(self.feed.index, CommunicatorRanks(readers), self.feed.memory, self._may_cache)
+            self.feed = Feed(self.feed.index, CommunicatorRanks(readers), self.feed.memory, self._may_cache, self.feed.lent)
         if not asynchronous:
             return
         store = self.feed.cache() if readers is comm else comm.on_all(self.feed.cache)
@@ -174,11 +180,5 @@ class _EpochOrder:
 def _window_lookup(index: SourceIndex, window: order.OrderWindow, seed: int) -> Callable[[Array], Array]:
     """Return the function that gives the samples at those positions of an epoch which lie in this window."""
     permuted = order.permutation(window.stop - window.start, seed, window.stream)
-    ends = np.cumsum(index.rows[window.blocks])
-    shifts = index.starts[window.blocks + 1] - ends
-
-    def lookup(positions: Array) -> Array:
-        numbers = permuted(positions - window.start)
-        return numbers + shifts[np.searchsorted(ends, numbers, "right")]
-
-    return lookup
+    ids_of = order.numbering(index.starts, window.blocks)
+    return lambda positions: ids_of(permuted(positions - window.start))
