@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, suppress
 from typing import NamedTuple
@@ -32,6 +33,9 @@ ORDERED_BYTES = 8 << 20
 
 CACHE_SHARE = 0.8
 """The part of the ranks' memory that a cache may take. The rest is for reading and for batches."""
+
+ALLOCATOR_FACTOR = 1.5
+"""Rows that have just been read take up to this many times their size."""
 
 SLACK_BYTES = 2 * TASK_BYTES
 """A store may pass a rank's limit by this much, since ranks get whole tasks."""
@@ -107,7 +111,7 @@ class Feed:
             size = (self.index.size / self.ranks.size + self._imbalance) / CACHE_SHARE
         else:
             load = self._load(window / self.index.samples * self.index.size or self._ordered_bytes())
-            size = 2 * load + self._ahead(load)
+            size = load + ALLOCATOR_FACTOR * (load + self._ahead(load))
         return min(int(size) + 1 + self._working_bytes, self.memory)
 
     @property
@@ -123,7 +127,8 @@ class Feed:
     def _ahead(self, load: int) -> int:
         """Return the bytes that a rank reads ahead of windows of which it holds `load` bytes."""
         wanted = max(load, 4 * ORDERED_BYTES, 4 * int(self.index.sizes.mean()))
-        return min(wanted, self._room // 4, self.index.size)
+        left = int((self._room - load) / ALLOCATOR_FACTOR) - load
+        return min(wanted, self._room // 4, max(left, self._room // 16), self.index.size)
 
     def _ordered_bytes(self) -> int:
         """Return the size of a window without shuffling."""
@@ -241,7 +246,8 @@ class Feed:
         """Yield a store with each window, and read the next meanwhile. End early unless there is room for that."""
         load = self._load(max(self.index.sizes[window.blocks].sum() for window in windows))
         ahead = self._ahead(load)
-        limit = (self._room - ahead) // 2  # a window is read before it replaces the one in the store
+        # The next window is read while the store still has the present one.
+        limit = math.ceil((self._room - ALLOCATOR_FACTOR * ahead) / (1 + ALLOCATOR_FACTOR))
         if load > limit:
             return
         store = SampleStore(self.ranks, stored_columns(self.index), load, limit + SLACK_BYTES, is_reused=True)

@@ -18,10 +18,9 @@ from hpcai.core.text import counted, in_bytes, short_repr
 from hpcai.core.xp import Array
 from hpcai.data import sharding, transforms
 from hpcai.data.loading import index as indexing
-from hpcai.data.loading import listing, media
+from hpcai.data.loading import listing, media, splits
 from hpcai.data.loading.batches import Decoded, Decoder, OwnFunction
 from hpcai.data.loading.feed import Cut, Feed
-from hpcai.data.loading.formats import table
 from hpcai.data.loading.formats.format import ReadOptions
 from hpcai.data.loading.index import Broken, describe_broken
 from hpcai.data.loading.order import MAX_EPOCH
@@ -102,7 +101,7 @@ def loader(
             require(**{name: (value, one_of(False, True))})
         require(seed=(seed, whole(0, MAX_SEED)))
         require(
-            split=(split, one_of(None, *dict.fromkeys((*listing.CHOICES, *listing.SPLITS)))),
+            split=(split, one_of(None, *dict.fromkeys((*splits.CHOICES, *splits.SPLITS)))),
             image_mode=(image_mode, one_of("RGB", "L", "RGBA", None)),
         )
         require(token_dtype=(token_dtype, one_of(None, "uint8", "uint16", "uint32", "int32", "int64")))
@@ -171,8 +170,8 @@ def memory_limit(memory: int | str | None, ranks: LoaderRanks) -> int:
 
 def splits_of(source: Any, context: int | None = None) -> list[str]:
     """Return the splits of a source that has training data and other data; else none. Raises: UsageError, DataError."""
-    places = listing.places_of(source)
-    return listing.splits_in(table.choose(listing.list_files(places, Storage()), ReadOptions(0, context=context), places[0])[1])
+    found = listing.Listing(listing.places_of(source), ReadOptions(0, context=context), Storage())
+    return found.splits if "train" in found.splits and len(found.named_splits) > 1 else []
 
 
 def _ranks_of(comm: Any) -> LoaderRanks:

@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.core.xp import Array
 from hpcai.data.loading import columns as forms
 from hpcai.data.loading import lazy_arrow
@@ -27,6 +28,9 @@ from hpcai.errors import DataError
 
 MAX_TRANSIT_BYTES = 512 << 20
 """The most that a rank reads ahead for a store, or holds twice while it fills one."""
+
+MIN_MAPPED_BYTES = 1 << 18
+"""Smaller pieces are not worth pages of their own."""
 
 HUGE_PAGE_BYTES = 2 << 20
 
@@ -42,7 +46,7 @@ class SampleStore:
     """The rows of some tasks, numbered in the order of the tasks. Collective.
 
     bytes_per_rank: about the most that a rank will hold. limit: the bytes beyond which a rank stops reading with StoreFull.
-    is_reused: whether it is filled several times, for which a rank needs twice the limit.
+    is_reused: whether it is filled several times, for which a rank needs more than twice the limit.
     """
 
     def __init__(
@@ -50,6 +54,7 @@ class SampleStore:
     ):
         self._ranks = ranks
         self._columns = columns
+        self._expected = bytes_per_rank
         self._limit = limit
         self._has_gaps = columns[-1] is NUMBER
         self._skips_broken = INTACT in columns
@@ -109,11 +114,12 @@ class SampleStore:
             for task in plan.tasks_of(self._ranks.rank):
                 pieces[task] = []
                 for rows, parts in reader.pieces():
-                    pieces[task].append(rows)
                     broken.extend(parts)
                     held += forms.size_of(rows)
                     if held > self._limit:
                         raise StoreFull("the samples take more memory than their files state")
+                    is_tight = not self._is_reused and 3 * max(held, self._expected) > self._limit
+                    pieces[task].append(_in_own_pages(rows) if is_tight else rows)
             return held
 
         try:
@@ -157,7 +163,7 @@ class SampleStore:
             for column, length in zip(self._columns, content_bytes.tolist(), strict=True)
         }
         sizes = [dtype.itemsize * int(np.prod(shape)) for parts in shapes.values() for dtype, shape in parts]
-        ends = np.cumsum([0, *(-(-size // ALIGNMENT) * ALIGNMENT for size in sizes)]).tolist()
+        ends = np.cumsum([0, *(ceil_div(size, ALIGNMENT) * ALIGNMENT for size in sizes)]).tolist()
         size = ends[-1] + ALIGNMENT
         if len(self._memory.group) == 1 and min(size, len(sizes) * HUGE_PAGE_BYTES) > self._headroom:
             buffer = _in_small_pages(size)  # the first row would take a huge page for each column
@@ -242,6 +248,27 @@ def _in_small_pages(size: int) -> Array:
     with contextlib.suppress(AttributeError, OSError):  # a system without huge pages
         pages.madvise(mmap.MADV_NOHUGEPAGE)
     return np.frombuffer(pages, np.uint8)
+
+
+def _in_own_pages(rows: Rows) -> Rows:
+    """Return a copy that takes no more than its size and is unmapped when freed. Arrow's allocator takes up to half more."""
+    size = forms.size_of(rows)
+    if size < MIN_MAPPED_BYTES:
+        return rows
+    free = _in_small_pages(size + 3 * ALIGNMENT * len(rows))
+
+    def moved(array: Array) -> Array:
+        nonlocal free
+        copy: Array = np.ndarray(array.shape, array.dtype, free)
+        copy[...] = array
+        free = free[ceil_div(array.nbytes, ALIGNMENT) * ALIGNMENT :]
+        return copy
+
+    def moved_cells(cells: Any) -> Any:
+        offsets, content = forms.buffers(cells)
+        return forms.of_buffers(moved(offsets), moved(content), cells.is_null().to_numpy(zero_copy_only=False))
+
+    return {name: moved(values) if isinstance(values, np.ndarray) else moved_cells(values) for name, values in rows.items()}
 
 
 def release_freed_memory() -> None:

@@ -17,7 +17,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.data import node_cache
 from hpcai.data.loading import ranks, reading
 from hpcai.data.loading.formats.npy import Npy
-from hpcai.data.loading.storage import Storage
+from hpcai.data.loading.storage import FoundFile, Storage
 from hpcai.errors import DataError
 from tests.data.loading import files
 from tests.nodes import on_nodes
@@ -134,7 +134,7 @@ def test_each_file_is_listed_and_scanned_once(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_a_rank_holds_no_memory_for_each_file(tmp_path, monkeypatch, shares_everything):
     count = 8000
-    listing = [(f"{tmp_path}/class-{i % 10}/{i:07d}.png", 1000) for i in range(count)]
+    listing = [FoundFile(f"{tmp_path}/class-{i % 10}/{i:07d}.png", 1000) for i in range(count)]
     monkeypatch.setattr(Storage, "find", lambda self, place: sorted(listing))
     monkeypatch.setattr(Storage, "read", lambda *arguments: b"")
     monkeypatch.setattr(ranks, "BROADCAST_BYTES", 1 << 20)

@@ -25,6 +25,7 @@ LIMIT = 1 << 16
 def small_allowances(monkeypatch):
     monkeypatch.setattr(reading, "TASK_BYTES", 4096)
     monkeypatch.setattr(feed, "SLACK_BYTES", 8192)
+    monkeypatch.setattr(store, "MIN_MAPPED_BYTES", 2048)
     monkeypatch.setattr(arrow, "MIN_PART_BYTES", 8192)
     monkeypatch.setattr(arrow, "BLOCK_BYTES", 4096)
 
@@ -69,6 +70,7 @@ def test_between_inverts_a_permutation(monkeypatch, n, table_limit, stream):
     assert np.flatnonzero(order.between(n, 7, stream, n // 3, n - n // 2)(np.arange(n))).tolist() == sorted(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, per_node, shuffle, group, taken",
     [(1, 1, True, 300, 12), (1, 1, 3000, 300, 2), (2, 2, True, 300, 3), (3, 2, True, 6000, 1), (2, 1, False, 6000, 1)],

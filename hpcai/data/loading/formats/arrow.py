@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import mmap
 import threading
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -299,16 +300,15 @@ class ArrowFiles(FileFormat):
     suffixes = (".arrow", ".arrows", ".feather", ".ipc")
     compresses_cells = True
 
-    def _source(self, file: DataFile, mapped: bool) -> pa.NativeFile:
-        if file.is_remote:
-            return pa.PythonFile(RangeFile(self.storage, file, 1 << 16), "r")
-        return pa.memory_map(file.path) if mapped else pa.OSFile(file.path)
+    def _source(self, file: DataFile) -> pa.NativeFile:
+        return pa.PythonFile(RangeFile(self.storage, file, 1 << 16), "r") if file.is_remote else pa.OSFile(file.path)
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
         rows = []
         sizes = []
-        with self._source(shard.files[0], mapped=True) as source:
+        pages = _mapped(shard.files[0])
+        with pa.BufferReader(pa.py_buffer(pages)) if pages else self._source(shard.files[0]) as source:
             is_file = _is_ipc_file(source)
             schema, _ = open_ipc(source)
             columns = of_schema(schema)
@@ -321,6 +321,8 @@ class ArrowFiles(FileFormat):
                 rows.append(batch.num_rows)
                 sizes.append(batch.nbytes)
                 offsets.append(source.tell())
+                if pages and len(pages) > MIN_PART_BYTES:
+                    pages.madvise(mmap.MADV_DONTNEED)  # else the process would grow with the file
         columns = _marked(columns, incomplete)
         if not is_file and "dictionary<" in str(schema.types):
             return FileShard(shard.files, columns, [sum(rows)], [sum(sizes)], ())
@@ -344,7 +346,7 @@ class ArrowFiles(FileFormat):
         """Yield the record batches of a block, with at least these columns."""
         (file,) = shard.files
         is_local_subset = len(names) < len(shard.columns) and not file.is_remote  # each column would be a request
-        with self._source(file, mapped=False) as source:
+        with self._source(file) as source:
             fields = [i for i, name in enumerate(open_ipc(source)[0].names) if name in names] if is_local_subset else []
             if shard.layout is None:
                 yield pa.ipc.open_file(source, options=_ipc_options(fields)).get_batch(block)
@@ -353,6 +355,14 @@ class ArrowFiles(FileFormat):
             else:
                 schema, _ = open_ipc(source)
                 yield pa.ipc.read_record_batch(pa.py_buffer(self.storage.read(file, *shard.layout[block : block + 2])), schema)
+
+
+def _mapped(file: DataFile) -> mmap.mmap | None:
+    """Return a local file in memory, so that a scan reads only the pages that it touches."""
+    if file.is_remote or not file.size:
+        return None
+    with open(file.path, "rb") as source:
+        return mmap.mmap(source.fileno(), 0, access=mmap.ACCESS_READ)
 
 
 def _is_ipc_file(source: Any) -> bool:
