@@ -116,10 +116,7 @@ class SourceIndex:
         return [*self.left_out, describe_broken(self.broken, self.samples)] if self.broken else [*self.left_out]
 
     def read(self, block: int) -> Iterator[Rows | Broken]:
-        """Yield a block's rows in parts; a Broken ends them. A rewritten file is noticed after the last part.
-
-        Raises: StorageError, and DataError for values that don't fit.
-        """
+        """Yield a block's rows in parts; a Broken ends them. Raises: StorageError, and DataError for values that don't fit."""
         shard = self.shards[self.shard_numbers[block]]
         number = int(self.block_numbers[block])
         place = functools.partial(self.format.describe, shard, number)
@@ -136,13 +133,11 @@ class SourceIndex:
                 raise
 
         while (part := _attempt(self.format.storage, place, next_part, int(self.rows[block]))) is not None:
-            if isinstance(part, Broken):
-                self._require_unchanged(block, part.reason)
-                yield part
-                return
+            self._require_unchanged(block, part.reason if isinstance(part, Broken) else "")
             yield part
+            if isinstance(part, Broken):
+                return
             done += 1
-        self._require_unchanged(block, "")
 
     def _require_unchanged(self, block: int, symptom: str) -> None:
         if isinstance(self.format, ImageFolder) and not self.format.options.wants(self.format.kind):
@@ -156,13 +151,14 @@ class SourceIndex:
     def _parts(self, shard: FileShard, number: int, kept: Array) -> Iterator[Rows]:
         present = {column.name for column in shard.columns}
         expected = shard.rows[number]
+        is_one_part = type(self.format).read_parts is FileFormat.read_parts
         stop = 0
         stored = [column for column in self.columns if column.name in present]
         for values in self.format.read_parts(shard, number, stored) if stored else [{}]:
             (count,) = {len(cells) for cells in values.values()} or {expected}
             start = stop
             stop += count
-            if stop > expected:
+            if stop > expected or (stop < expected and is_one_part):
                 break
             values |= {column.name: partitions.cells_of(shard.files[0], column, count) for column in self.partitions}
             rows = forms.held_rows(self.columns, values, count)

@@ -81,3 +81,5 @@ def test_a_larger_file_in_the_place_of_a_streamed_one_is_refused(tmp_path, schem
     np.save(tmp_path / "x.npy", np.ones(200, np.float32))
     with pytest.raises(DataError, match="x.npy was written again"):
         list(loader)
+    with pytest.raises(DataError, match="x.npy was written again"):
+        next(loader.feed.index.read(0))
