@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from math import prod
+from math import ceil, prod
 from typing import Any
 
 import numpy as np
@@ -247,11 +247,23 @@ def _rounding_warning(x: Array, rows: Array) -> tuple[str, ...]:
     )
 
 
+def _inspected(rows: Array) -> Array:
+    """Return the magnitudes in at most INSPECTED_ROWS evenly spaced rows."""
+    return np.abs(rows[:: ceil(len(rows) / INSPECTED_ROWS)])
+
+
+def far_features(rows: Array) -> Array:
+    """Return for each feature whether it is far from 1 in size."""
+    inspected = _inspected(rows)
+    largest = inspected.max(0)
+    return (inspected.mean(0, np.float64) > LARGE) | ((largest < SMALL) & (largest > 0))
+
+
 def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
     """Return a warning if features are far from 1 in size, as the raw columns of a table are. top: see `_largest_byte`."""
     if pixels:
         return (f"x are whole numbers up to {rows.max():.0f}, from which models learn badly; as uint8 hpcai scales them",)
-    inspected = np.abs(rows[:: -(-len(rows) // INSPECTED_ROWS)])
+    inspected = _inspected(rows)
     mean, largest = inspected.mean(0, np.float64), inspected.max(0)
     if top:
         faint = (largest < top / 50) & (mean > largest / 10) & (inspected.min(0) < largest)
@@ -262,7 +274,7 @@ def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
         return (warning,) if faint.any() else ()
     if rows.dtype != np.float32:
         return ()
-    far = (mean > LARGE) | ((largest < SMALL) & (largest > 0))
+    far = far_features(rows)
     if not far.any():
         return ()
     return (
@@ -271,18 +283,21 @@ def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
     )
 
 
-def standardized(dataset: Dataset, scales: list[dict[str, Any]] | None = None) -> Dataset:
+def standardized(dataset: Dataset) -> Dataset:
     """Return a data set of rows of numbers with standardised features, if some feature is far from 1 in size; else unchanged."""
     encoding = dataset.encoding or {}
     width = dataset.x_train.shape[-1]
     is_far = any(warning.startswith(_FAR) for warning in dataset.warnings)
     is_plain = "largest" in encoding and dataset.shape == (width,) and dataset.x_train.dtype == np.float32
-    if scales:
-        return with_scales(dataset, scales) if is_plain and len(scales) == width else dataset
     if not is_plain or not is_far or width > MAX_ENCODED_COLUMNS:
         return dataset
-    fitted = [fit_scale(dataset.x_train[:, group]) for group in column_groups(*dataset.x_train.shape)]
-    return with_scales(dataset, [scale.described(i) for scale in fitted for i in range(len(scale.mean))])
+    return with_scales(dataset, fit_scales(dataset.x_train))
+
+
+def fit_scales(rows: Array) -> list[dict[str, Any]]:
+    """Return the scale of each feature, as an encoding stores it."""
+    fitted = [fit_scale(rows[:, group]) for group in column_groups(*rows.shape)]
+    return [scale.described(i) for scale in fitted for i in range(len(scale.mean))]
 
 
 def with_scales(dataset: Dataset, scales: list[dict[str, Any]]) -> Dataset:

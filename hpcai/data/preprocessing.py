@@ -181,22 +181,22 @@ def make_targets(train: Array, test: Array, task: Task | None = None) -> Targets
     if task == "regression" or (task is None and not _are_integers(train[:100])):  # without sorting millions of labels
         return _regression_targets(train, test)
     values = np.unique(np.concatenate([train, test]))
-    are_classes = task == "classification" or (task is None and _are_classes(values, len(train) + len(test)))
-    if are_classes:
+    is_classification = task == "classification" or (task is None and are_classes(values, len(train) + len(test)))
+    if is_classification:
         train, test = np.searchsorted(values, train), np.searchsorted(values, test)
         targets = class_targets(train, test, [_plain(value) for value in values.tolist()], requested=task is not None)
     else:
         targets = _regression_targets(train, test)
-    return targets if task else targets._replace(description=targets.description + _other_task_advice(values, are_classes))
+    return targets if task else targets._replace(description=targets.description + _other_task_advice(values, is_classification))
 
 
-def _other_task_advice(values: Array, are_classes: bool) -> str:
+def _other_task_advice(values: Array, is_classification: bool) -> str:
     """Return advice on how to choose the other task for integer labels; empty for other labels."""
     if not _are_integers(values) or len(values) < 3 or max(-float(values[0]), float(values[-1])) > MAX_EXACT:
         return ""
     return (
         "; --task regression takes its values as numbers"
-        if are_classes
+        if is_classification
         else "; --task classification takes its values as classes"
     )
 
@@ -297,7 +297,8 @@ def _plain(value: Any) -> Any:
     return int(value) if value == int(value) else value
 
 
-def _are_classes(values: Array, labels: int) -> bool:
+def are_classes(values: Array, labels: int) -> bool:
+    """Return whether so many labels with these sorted, different values are classes. See `make_targets`."""
     if not _are_integers(values) or 2 * len(values) > labels:
         return False
     count_from_zero = len(values) <= MAX_CLASSES and values[0] == 0 and values[-1] == len(values) - 1

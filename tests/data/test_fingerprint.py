@@ -3,8 +3,8 @@ import pytest
 
 from hpcai.data.fingerprint import as_checkpoint_read, changed, contents
 from hpcai.data.like import read_like
-from hpcai.data.spec import DataSpec
 from hpcai.data.sources import digits
+from hpcai.data.spec import DataSpec
 
 DIGITS = digits()
 

@@ -9,7 +9,7 @@ import numpy as np
 from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.described import StoredModel
 from hpcai.comm.communicator import Communicator
-from hpcai.core import arena
+from hpcai.core import arena, log
 from hpcai.core.xp import Array, to_library
 from hpcai.data import older
 from hpcai.data.dataset import Dataset
@@ -24,8 +24,11 @@ LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
 """The losses of models that give a score for each class."""
 
 
-def require(place: str, dataset: Dataset, student: Model, has_class_weights: bool) -> None:
-    """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data. Reads no parameters."""
+def require(place: str, dataset: Dataset, student: Model, has_class_weights: bool, resumes: bool = False) -> None:
+    """Raise CheckpointError or UsageError if the teacher cannot teach this model on this data. Reads no parameters.
+
+    resumes: whether the run has a checkpoint. It then continues with the teacher that an earlier version may have accepted.
+    """
     path = f"--teacher {place}"
     is_weighted = has_class_weights or student.loss.is_weighted
     if not dataset.classes or dataset.features or student.loss.name not in LOSSES or is_weighted:
@@ -37,7 +40,12 @@ def require(place: str, dataset: Dataset, student: Model, has_class_weights: boo
     weights.require_unquantised(path, meta, "a teacher")
     if meta["inputs"]["own_model"]:
         raise CheckpointError(f"{path} has a model of your own; a teacher is one that --model names: {', '.join(table.MODELS)}")
-    source_model.require_data(path, meta, DataSpec.of(dataset))
+    try:
+        source_model.require_data(path, meta, DataSpec.of(dataset))
+    except CheckpointError as error:
+        if not resumes:
+            raise
+        log.warn(str(error))
 
 
 def with_teacher(

@@ -55,14 +55,15 @@ def require_data(options: Options, dataset: Dataset, ranks: int) -> None:
     if options.device != "auto":
         require_own_objects(options, dataset, ranks, options.device)
     origins = from_options.origins(options)
-    if options.weights and not dataset.context and not origins.has_checkpoints():  # a resumed run has its own parameters
+    if options.weights and not dataset.context and not origins.readable_resumed_meta():  # a resumed run has its own parameters
         source_model.require_data(
             f"--weights {options.weights}", origins.readable_parent_meta(), DataSpec.of(dataset), transfer=True
         )
     if lora := from_options.lora(options):
         base_model.require(lora, origins, parts.build_model(model, dataset))
     if options.teacher:
-        teacher.require(options.teacher, dataset, parts.build_model(model, dataset), model.has_class_weights)
+        resumes = bool(origins.readable_resumed_meta())
+        teacher.require(options.teacher, dataset, parts.build_model(model, dataset), model.has_class_weights, resumes)
 
 
 def require_own_objects(options: Options, dataset: Dataset, ranks: int, on_device: str) -> None:
