@@ -191,6 +191,7 @@ def frozen():
 """
 
 
+@pytest.mark.slow
 @command.needs_mpirun
 @pytest.mark.parametrize("function, timeout_s, code, words", [("slow", 5, 0, "waits for --data"), ("frozen", 3, 1, "0: frozen")])
 def test_a_users_function_is_waited_for_while_its_process_lives(function, timeout_s, code, words, tmp_path):
