@@ -495,6 +495,7 @@ def test_a_manifest_takes_descriptions_of_some_size(load, monkeypatch):
     whole = load(content, categorical=["c"]).encoding
     size = len(json.dumps({part: whole[part] for part in ("columns", "label")}))
     monkeypatch.setattr("hpcai.data.table.featurize._MAX_ENCODING_BYTES", size - 1)
+    del whole["rows"]
     assert load(content, categorical=["c"]).encoding == whole | {"columns": None}
     monkeypatch.setattr("hpcai.data.table.featurize._MAX_ENCODING_BYTES", 40)
     assert load(content, categorical=["c"]).encoding == {"columns": None, "label": None, "missing": []}
