@@ -111,7 +111,7 @@ def require_no_shards(comm: Any, data: Any, advice: str) -> None:
     differs = _differs_from_root(comm, data)
     if not votes.any_true(comm, differs):
         return
-    own = comm.on_all(lambda: _hashes(data) if differs or comm.rank == 0 else None)
+    own = comm.on_all(lambda: _hashes(data) if differs or comm.rank == 0 else None, slow=True)
     root = comm.broadcast_object(own)
     is_same = not differs or (own is not None and root is not None and np.array_equal(own.all, root.all))
     is_related = is_same or _has_same_origin(own, root)
