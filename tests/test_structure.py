@@ -25,6 +25,7 @@ LIBRARIES = {
     "xxhash": {
         "data/fingerprint.py",
         "checkpoint/shards.py",
+        "data/loading/changes.py",
         "data/loading/index.py",
         "data/loading/training.py",
         "data/node_cache.py",

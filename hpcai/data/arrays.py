@@ -310,6 +310,15 @@ def with_scales(dataset: Dataset, scales: list[dict[str, Any]]) -> Dataset:
     )
 
 
+def with_flat_labels(dataset: Dataset) -> Dataset:
+    """Return a data set whose class numbers have the shape (n,) if they had (n, 1)."""
+    if not dataset.classes or dataset.context:
+        return dataset
+    sides = {side: getattr(dataset, side) for side in ("y_train", "y_test", "y_validation")}
+    flat: dict[str, Any] = {side: y[:, 0] for side, y in sides.items() if np.shape(y)[1:] == (1,)}
+    return dataset._replace(**flat)
+
+
 def map_inputs(dataset: Dataset, convert: Callable[[Array], Array]) -> Dataset:
     """Return a data set with the rows of each split converted."""
     sides = {side: getattr(dataset, side) for side in ("x_train", "x_test", "x_validation")}

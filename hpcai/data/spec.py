@@ -5,9 +5,8 @@ A source reads its data like the earlier model (DataOptions.like). `require_matc
 
 from __future__ import annotations
 
-import unicodedata
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import prod
 from typing import Any, NamedTuple
 
@@ -17,7 +16,7 @@ from hpcai.core.text import did_you_mean, name_list, printable
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.preprocessing import is_number, label_columns, parse_integer
-from hpcai.data.table.names import list_columns, normalize_name, source_name
+from hpcai.data.table.names import list_columns, match_names, normalize_name, source_name
 from hpcai.errors import DataError, UsageError
 
 LABELS = ("label", "y", "target", "cls", "labels")
@@ -133,32 +132,20 @@ def _folded(name: str) -> str:
     return normalize_name(name).casefold()
 
 
-def _class_key(value: Any) -> Hashable:
+def _class_key(value: Any) -> str:
     """Return what remains of a class in any format: 1, 1.0, "1" and "True" are one, as are "Cat" and "cat"."""
-    text = unicodedata.normalize("NFC", str(value)).strip().casefold()
+    text = _folded(str(value))
     if not is_number(text):
-        return {"false": 0, "true": 1}.get(text, text)
+        return {"false": "0", "true": "1"}.get(text, text)
     integer = parse_integer(text)
-    return float(text) if integer is None else integer
+    return str(float(text) if integer is None else integer)
 
 
-def _positions(wanted: Sequence[Any], present: Sequence[Any], key: Callable[[Any], Hashable]) -> list[int]:
+def _positions(wanted: Sequence[Any], present: Sequence[Any], key: Callable[[Any], str]) -> list[int]:
     """Return where each wanted value is present, or -1: as it is, else by a key that is unique on both sides."""
-    exact = {value: position for position, value in enumerate(present)}
-    positions = [exact.get(value, -1) for value in wanted]
-    seeking = defaultdict(list)
-    for i, position in enumerate(positions):
-        if position < 0:
-            seeking[key(wanted[i])].append(i)
-    if not seeking:
-        return positions
-    free = defaultdict(list)
-    for position in set(range(len(present))) - set(positions):
-        free[key(present[position])].append(position)
-    for shared, indices in seeking.items():
-        if len(indices) == len(free[shared]) == 1:
-            positions[indices[0]] = free[shared][0]
-    return positions
+    position_of = {value: position for position, value in enumerate(present)}
+    matches = match_names(wanted, position_of, key)
+    return [position_of[matches[value]] if value in matches else -1 for value in wanted]
 
 
 def column_positions(wanted: Sequence[str], present: Sequence[str]) -> list[int]:

@@ -335,7 +335,7 @@ def test_columns_of_frames_are_found_by_their_names(tmp_path):
         assert (predicted.columns["prediction"] == run.predict(x)).all()
         assert predicted.summary["test_accuracy"] > 0.9
     for call in run.predict, partial(hpcai.predictions, path):
-        with pytest.raises(DataError, match="x has no column 'b', which the rows for training have; its columns are a, c"):
+        with pytest.raises(DataError, match="x has no column 'b', which the model was trained on; its columns are a, c"):
             call(Frame(a=x[:, 0], c=x[:, 1]))
         with pytest.raises(DataError, match="x has masked values"):
             call(np.ma.masked_array(x, x > 1))

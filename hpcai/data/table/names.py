@@ -48,8 +48,10 @@ def unique_names(names: Sequence[str]) -> list[str]:
     return unique
 
 
-def match_names(wanted: Iterable[str], names: Collection[str]) -> dict[str, str]:
+def match_names(wanted: Iterable[Any], names: Collection[Any], key: Callable[[Any], str] = str.casefold) -> dict[Any, Any]:
     """Return the column for each wanted name that has one: that of this name, else the only one that differs in case.
+
+    key: returns what two spellings of a name have in common.
 
     >>> match_names(["price", "x", "X", "id"], ["PRICE", "x", "Id", "ID"])
     {'x': 'x', 'price': 'PRICE'}
@@ -59,10 +61,10 @@ def match_names(wanted: Iterable[str], names: Collection[str]) -> dict[str, str]
     absent = [name for name in wanted if name not in matches]
     if not absent:
         return matches
-    candidates = group_by(str.casefold, (name for name in names if name not in matches))
-    for key, seekers in group_by(str.casefold, absent).items():
-        if len(seekers) == len(candidates.get(key, ())) == 1:
-            matches[seekers[0]] = candidates[key][0]
+    candidates = group_by(key, (name for name in names if name not in matches))
+    for shared, seekers in group_by(key, absent).items():
+        if len(seekers) == len(candidates.get(shared, ())) == 1:
+            matches[seekers[0]] = candidates[shared][0]
     return matches
 
 
