@@ -26,6 +26,7 @@ LIBRARIES = {
         "data/fingerprint.py",
         "checkpoint/shards.py",
         "data/loading/changes.py",
+        "data/loading/formats/mds.py",
         "data/loading/index.py",
         "data/loading/training.py",
         "data/node_cache.py",

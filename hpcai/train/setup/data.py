@@ -134,7 +134,10 @@ def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
             )
     else:
         dataset = sources.load_dataset(settings.source, Path(settings.folder) if settings.folder else None, reading)
-    return dataset if settings.for_own_model or reading.like is not None else arrays.standardized(dataset)
+    if settings.for_own_model:
+        return dataset
+    dataset = arrays.with_flat_labels(dataset)
+    return arrays.standardized(dataset) if reading.like is None else dataset
 
 
 def tokens_of(settings: DataSettings, origins: Origins, with_settings: bool = False, as_released: bool = False) -> Tokens:
