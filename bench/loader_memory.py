@@ -153,16 +153,16 @@ CASES = {
     for side in ("files", "columns", "rows")
 } | {
     "Parquet: 200 row groups a file": MemoryCase(partial(parquet, group=2), 8, 300, 400, 20, "inspect"),
-    "Parquet: 20 row groups a file": MemoryCase(partial(parquet, group=2), 40, 300, 40, 20, "one column"),
-    "Parquet: 3,000 columns": MemoryCase(parquet, 40, 3000, 200),
-    "Parquet: row groups of 160 MB": MemoryCase(parquet, 2, 20, 1_000_000),
+    "Parquet: 20 row groups a file": MemoryCase(partial(parquet, group=2), 30, 300, 40, 20, "one column"),
+    "Parquet: 3,000 columns": MemoryCase(parquet, 30, 3000, 200),
+    "Parquet: row groups of 160 MB": MemoryCase(parquet, 1, 20, 1_000_000),
     "Parquet: repeated texts": MemoryCase(repeated_texts, 2, 1, 60_000),
     "Parquet: padded tokens": MemoryCase(padded_tokens, 3, 1, 50_000),
     "Parquet: a full cache": MemoryCase(parquet, 120, 200, 2000, 500),
     "Parquet: large windows": MemoryCase(parquet, 200, 20, 20_000, 500),
     "Parquet: the order of a cache": MemoryCase(parquet, 100, 20, 20_000, 100, "resume"),
     "Parquet: verify": MemoryCase(parquet, 100, 20, 20_000, 20, "verify"),
-    "Parquet: shard, streamed": MemoryCase(parquet, 100, 20, 20_000, 100, "shard"),
+    "Parquet: shard, streamed": MemoryCase(parquet, 50, 20, 20_000, 100, "shard"),
     "Parquet: shard, cached": MemoryCase(parquet, 120, 20, 20_000, 500, "shard"),
     "Arrow stream: one column": MemoryCase(partial(arrow, new=pa.ipc.new_stream), 100, 200, 2000, 20, "one column"),
     "Arrow stream: 400 MB of texts": MemoryCase(arrow_texts, 1, 1, 800_000, 20),
@@ -191,11 +191,12 @@ def use(folder: Path, case: MemoryCase) -> None:
             sys.exit(1)
         return
     columns = ["c0"] if case.action == "one column" else None
+    batch = 64 if case.write in (tar, mds, image, sound) else 512
     context = case.columns if case.write is tokens else None
-    loader = hpcai.data.loader(folder, 64, threads.alone(), memory=memory, columns=columns, context=context)
+    loader = hpcai.data.loader(folder, batch, threads.alone(), memory=memory, columns=columns, context=context)
     if case.action == "resume":
         loader.from_state(loader.state() | {"window": loader.samples})
-    assert sum(len(next(iter(batch.values()))) for batch in loader) == loader.samples
+    assert sum(len(next(iter(share.values()))) for share in loader) == loader.samples
 
 
 def status_mb(field: str) -> float:

@@ -108,8 +108,8 @@ def read_block(index: SourceIndex, block: int) -> Iterator[Piece]:
         if isinstance(rows, Broken):
             raise rows.error()
         reasons = rows.pop(forms.REASONS, ())
-        bad = np.flatnonzero(reasons)
-        broken = [(start + row, Broken(index.describe(start + row), reasons[row], 1)) for row in bad.tolist()]
+        bad = np.flatnonzero(reasons).tolist() if len(reasons) else []
+        broken = [(start + row, Broken(index.describe(start + row), reasons[row], 1)) for row in bad]
         if skips:
             rows[INTACT.name] = np.ones(count_of(rows), np.bool_)
             rows[INTACT.name][bad] = False

@@ -147,6 +147,8 @@ class Parquet(FileFormat):
 
     def _incomplete(self, file: DataFile, footer: pa.parquet.FileMetaData, leaves: dict[int, FileColumn]) -> set[str]:
         """Return the names of the columns that lack values. Only chunks without statistics are read."""
+        if not leaves:
+            return set()
         schema = _schema(footer)
         optional = [leaf for leaf in leaves if schema.column(leaf).max_definition_level]
         names = set()
@@ -189,20 +191,28 @@ class Parquet(FileFormat):
         footer = self._footers.get(shard.files[0])
         group = footer.row_group(block)
         leaves = _leaves(footer, columns)
-        chunks = [(group.column(i), column) for i, column in leaves.items()]
-        repeating = [column.name for chunk, column in chunks if _is_repeating(chunk, column)]
         max_bytes = _part_bytes(self.options)
         size = group.num_rows * sum(column.width for column in columns) + _cell_bytes(group, leaves)
-        cost = size + sum(_decoding_bytes(chunk, column) for chunk, column in chunks)
-        may_grow = sum(_hidden_bytes(chunk, column) for chunk, column in chunks) > max_bytes
-        if size > max_bytes:
-            pages = sum(min(chunk.total_uncompressed_size, BLOCK_BYTES) for chunk, _ in chunks)
+        cost = size
+        hidden = 0
+        repeating = []
+        for leaf, column in leaves.items():
+            if column.kind != "numbers" or column.shape:
+                chunk = group.column(leaf)
+                cost += _decoding_bytes(chunk, column)
+                if _is_repeating(chunk, column):
+                    repeating.append(column.name)
+                else:
+                    hidden += _hidden_bytes(chunk, column)
+        may_grow = hidden > max_bytes
+        if size > max_bytes:  # parts don't help with very many columns, since each keeps a page and a dictionary in memory
+            pages = sum(min(group.column(leaf).total_uncompressed_size, BLOCK_BYTES) for leaf in leaves)
             self.require_small(shard, block, min(size, pages - 8 * MIN_PART_BYTES))
 
         with _open(self.storage, shard.files[0]) as source:
             if isinstance(source, RangeFile) and size <= max_bytes:
-                _fetch_together(source, [chunk for chunk, _ in chunks])
-            buffer_size = max(max_bytes // len(chunks), 1 << 16) if size > max_bytes else 0
+                _fetch_together(source, [group.column(leaf) for leaf in leaves])
+            buffer_size = max(max_bytes // len(leaves), 1 << 16) if size > max_bytes else 0
             reader = open_parquet(source, metadata=footer, read_dictionary=repeating, buffer_size=buffer_size).reader
             if cost <= max_bytes and not may_grow:
                 batches = iter([reader.read_row_group(block, column_indices=[*leaves], use_threads=False)])
@@ -211,7 +221,7 @@ class Parquet(FileFormat):
                 batches = _batches(reader, block, [*leaves], PROBED_ROWS if may_grow else max_rows, max_rows, max_bytes)
             for batch in batches:
                 for part in _in_parts(batch, max_bytes) if repeating else [batch]:
-                    yield {column.name: part[column.name] for column in columns}
+                    yield dict(zip(part.schema.names, part.columns, strict=True))
 
 
 def _batches(reader: Any, block: int, leaves: list[int], first_rows: int, max_rows: int, max_bytes: int) -> Iterator[Any]:
@@ -257,7 +267,7 @@ def _is_repeating(chunk: Any, column: FileColumn) -> bool:
 
 def _hidden_bytes(chunk: Any, column: FileColumn) -> int:
     """Return the most that a column chunk can grow to if its cells refer to a dictionary or to their neighbors; else 0."""
-    if column.kind == "numbers" or not chunk.physical_type.endswith("BYTE_ARRAY") or _is_repeating(chunk, column):
+    if column.dtype is not None or not chunk.physical_type.endswith("BYTE_ARRAY"):
         return 0
     if chunk.has_dictionary_page:
         data_bytes = chunk.total_compressed_size - (chunk.data_page_offset - chunk.dictionary_page_offset)
@@ -274,10 +284,12 @@ def _schema(footer: pa.parquet.FileMetaData) -> pa.parquet.ParquetSchema:
 
 def _leaves(footer: pa.parquet.FileMetaData, columns: Sequence[FileColumn]) -> dict[int, FileColumn]:
     """Return the file's flat columns that belong to these columns: by the number of each, the column that it belongs to."""
+    if not columns:
+        return {}
     by_name = {column.name: column for column in columns}
     schema = _schema(footer)
     leaves = {}
-    for i in range(footer.num_columns if columns else 0):
+    for i in range(footer.num_columns):
         leaf = schema.column(i)
         name = leaf.path
         if name != leaf.name:
