@@ -30,7 +30,7 @@ class Validation(NamedTuple):
 def validation_split(n: int, validation: Validation, labels: Array | None = None) -> tuple[Array, Array]:
     """Split n samples, and return the sorted indices for training and for validation.
 
-    labels: (n,); if they have few different values, each value gives the same fraction.
+    labels: (n,) or (n, 1); if they have few different values, each value gives the same fraction.
     Raises: DataError if either part would be empty.
 
     >>> train, validation = validation_split(10, Validation(0.2, 0), np.arange(10) % 2)
@@ -44,6 +44,8 @@ def validation_split(n: int, validation: Validation, labels: Array | None = None
             "expected at least one, and not all"
         )
     order = random.generator(validation.seed, STREAM).permutation(n)
+    if labels is not None and np.shape(labels)[1:] == (1,):
+        labels = labels[:, 0]
     values, group, sizes = np.unique(np.zeros(n) if labels is None else labels, return_inverse=True, return_counts=True)
     if len(values) * 2 > n:  # regression targets, or texts that name single samples
         values, group, sizes = values[:1], np.zeros(n, np.int64), np.array([n])

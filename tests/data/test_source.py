@@ -12,6 +12,7 @@ from hpcai.comm import threads
 from hpcai.data import transforms
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.source import BatchDivision, ObjectSource, RowSource, TextSource, WindowSource
+from hpcai.data.validation import Validation, validation_split
 from hpcai.errors import UsageError
 from hpcai.train.elastic import newcomers
 from hpcai.train.options.parser import parse
@@ -118,6 +119,12 @@ def test_an_object_may_give_its_labels_as_a_column(dtype):
     own.take = lambda index: (index[:, None] / 2, (index[:, None] % 2).astype(dtype))
     _, target = ObjectSource(own, (1,), 2).gather(np.arange(3), np.float32)
     np.testing.assert_array_equal(target, [0, 1, 0], strict=True)
+
+
+def test_a_column_of_labels_is_split_as_a_flat_array_is():
+    labels = np.arange(40) % 3
+    held = Validation(0.2, 0)
+    np.testing.assert_equal(validation_split(40, held, labels[:, None]), validation_split(40, held, labels))
 
 
 def fit(ranks, data, run, **options):
