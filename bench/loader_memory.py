@@ -135,16 +135,16 @@ class MemoryCase(NamedTuple):
 
 
 USUAL = {
-    "Parquet": MemoryCase(parquet, 100, 20, 2000),
-    "Arrow file": MemoryCase(arrow, 100, 20, 2000),
-    "Arrow stream": MemoryCase(partial(arrow, new=pa.ipc.new_stream), 100, 20, 2000),
-    "JSON lines": MemoryCase(json_lines, 100, 20, 200),
-    "tar": MemoryCase(tar, 100, 2, 20),
-    "MDS": MemoryCase(mds, 100, 2, 20),
-    "npy": MemoryCase(npy, 100, 20, 2000),
-    "tokens": MemoryCase(tokens, 100, 512, 300),
-    "images": MemoryCase(image, 2000, 64, 64),
-    "sounds": MemoryCase(sound, 2000, 1, 6000),
+    "Parquet": MemoryCase(parquet, 60, 20, 2000, 50),
+    "Arrow file": MemoryCase(arrow, 60, 20, 2000, 50),
+    "Arrow stream": MemoryCase(partial(arrow, new=pa.ipc.new_stream), 60, 20, 2000, 50),
+    "JSON lines": MemoryCase(json_lines, 60, 20, 200, 50),
+    "tar": MemoryCase(tar, 60, 2, 20, 50),
+    "MDS": MemoryCase(mds, 60, 2, 20, 50),
+    "npy": MemoryCase(npy, 60, 20, 2000, 50),
+    "tokens": MemoryCase(tokens, 60, 512, 300, 50),
+    "images": MemoryCase(image, 1600, 64, 64, 50),
+    "sounds": MemoryCase(sound, 1600, 1, 6000, 50),
 }
 
 CASES = {
@@ -167,7 +167,7 @@ CASES = {
     "Arrow stream: one column": MemoryCase(partial(arrow, new=pa.ipc.new_stream), 100, 200, 2000, 20, "one column"),
     "Arrow stream: 400 MB of texts": MemoryCase(arrow_texts, 1, 1, 800_000, 20),
     "Arrow file: batches of 47 MB": MemoryCase(arrow, 6, 90, 1 << 16),
-    "JSON lines: gzip of 40 MB": MemoryCase(partial(json_lines, compressed=True), 6, 20, 25_000),
+    "JSON lines: gzip of 160 MB": MemoryCase(partial(json_lines, compressed=True), 2, 20, 100_000, 400),
     "npy: a full cache": MemoryCase(npy, 120, 20, 20_000, 500),
     "npy: narrow rows": MemoryCase(npy, 4, 1, 3_000_000),
 }

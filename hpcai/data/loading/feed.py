@@ -128,6 +128,8 @@ class Feed:
         """Return the bytes that a rank reads ahead of windows of which it holds `load` bytes."""
         wanted = max(load, 4 * ORDERED_BYTES, 4 * int(self.index.sizes.mean()))
         left = int((self._room - load) / ALLOCATOR_FACTOR) - load
+        if any(column.kind in forms.MEDIA for column in self.index.columns):
+            left -= self._room // 4  # for the batches that are decoded ahead
         return min(wanted, self._room // 4, max(left, self._room // 16), self.index.size)
 
     def _ordered_bytes(self) -> int:

@@ -193,3 +193,23 @@ def test_loaders_share_the_default_limit(tmp_path, monkeypatch):
     assert [batches.cached for batches in loaders] == [True, True, False]
     loaders.clear()
     assert files.alone(tmp_path).feed.memory == 250_000
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("clean_environment")
+def test_a_training_run_resumes_with_less_memory(tmp_path, said):
+    (tmp_path / "set").mkdir()
+    for split, count in (("train", 1000), ("test", 50)):
+        x = np.random.default_rng(count).normal(size=(count, 16))
+        table = pa.table({"x": pa.FixedShapeTensorArray.from_numpy_ndarray(x), "label": (x[:, 0] > 0).astype(int)})
+        pq.write_table(table, tmp_path / f"set/{split}.parquet", 100)
+
+    def fit(run, **options):
+        return hpcai.fit("softmax", str(tmp_path / "set"), threads.alone(), batch=100, run_dir=str(tmp_path / run), **options)
+
+    expected = fit("whole", steps=14)
+    fit("resumed", steps=3)
+    resumed = fit("resumed", steps=14, resume="auto", data_memory="70kB")
+    for name, array in expected.parameters.items():
+        np.testing.assert_array_equal(resumed.parameters[name], array)
+    assert sum("in several passes" in line for line in said) == 1
