@@ -465,7 +465,7 @@ def as_frame(value: Any) -> Any:
         value = dict(zip(value.column_names, value.columns, strict=True))
     if not isinstance(value, Mapping):
         return value
-    from hpcai.data.table.mappings import table_of  # here, since it imports Arrow
+    from hpcai.data.table.formats import table_of  # here, since it imports Arrow
 
     return table_of(value)
 

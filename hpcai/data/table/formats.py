@@ -259,6 +259,20 @@ def with_labels(name: str, frame: Any, y: Any, labels: Sequence[str] = ()) -> An
     return pa.table([*(values for _, values in features), *targets], names)
 
 
+def table_of(columns: Mapping[Any, Any]) -> Any:
+    """Return a dict of columns as an Arrow table. Raises: DataError unless all columns are sequences of one length."""
+    rows = None
+    for name, column in columns.items():
+        if isinstance(column, (str, bytes, Mapping)) or not hasattr(column, "__len__") or getattr(column, "ndim", 1) != 1:
+            raise DataError(
+                f"column {name!r}: expected a list or a 1-D array with a value for each row, got {type(column).__name__}"
+            )
+        if rows not in (None, len(column)):
+            raise DataError(f"column {name!r}: expected {rows:,} values, as the columns before it have, got {len(column):,}")
+        rows = len(column)
+    return pa.table([*map(column_cells, columns.values())], [*map(str, columns)])
+
+
 def column_cells(column: Any) -> Cells:
     """Return a DataFrame's column, or any sequence, as cells."""
     if hasattr(column, "isna"):  # pandas' own types of times and intervals count as to_csv writes them
