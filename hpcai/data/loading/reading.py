@@ -171,6 +171,17 @@ def working_bytes(index: SourceIndex) -> int:
     return 2 * size
 
 
+def _threads(index: SourceIndex) -> int:
+    """Return the number of threads that a quarter of a rank's memory allows to read ahead; it may be 0."""
+    budget = max(FIXED_WORKING_BYTES, index.format.options.block_limit // 2)
+    affordable = budget // working_bytes(index)
+    if index.shards[0].files[0].is_remote:
+        return min(affordable, REMOTE_THREADS)
+    if budget == FIXED_WORKING_BYTES and any(column.kind in forms.MEDIA for column in index.columns):
+        return min(affordable, 1)  # allocators keep about 20 MB for each thread, and those that decode matter more
+    return min(affordable, LOCAL_THREADS)
+
+
 def _tasks(rows: Array, sizes: Array, scale: float, blocks: Array, ranks: Array, loads: Array) -> Array:
     """Cut blocks into tasks, and give each to the rank that has read least. ranks: ascending by `loads`, their bytes so far.
 
@@ -233,10 +244,9 @@ class ReadAhead:
         self._expected_bytes = 0
         self._held_bytes = 0
         self._lock = threading.Lock()
-        threads = REMOTE_THREADS if index.shards[0].files[0].is_remote else LOCAL_THREADS
-        affordable = max(FIXED_WORKING_BYTES, index.format.options.block_limit // 2) // working_bytes(index)
-        self._prefetches = affordable > 0
-        self._pool = ThreadPoolExecutor(max(1, min(threads, affordable)), "hpcai-read")
+        threads = _threads(index)
+        self._prefetches = threads > 0
+        self._pool = ThreadPoolExecutor(max(1, threads), "hpcai-read")
 
     def _divide(self, blocks: Array) -> ReadPlan:
         ranks = np.argsort(self._loads, kind="stable")[: len(blocks)]  # the others have read too much to get a task
