@@ -181,7 +181,7 @@ def _restacked(cells: list[Any], before: Array) -> Array:
         return stack(cells)
     if before.dtype != object and before.ndim == 1:
         return np.array(cells, before.dtype)
-    if all(isinstance(cell, (int, float)) for cell in cells):  # a function that fills gaps gives numbers in every batch
+    if set(map(type, cells)) in ({int}, {float}, {int, float}, {bool}):  # a function that fills gaps gives numbers in every batch
         return stack(cells)
     return as_column(cells)
 
@@ -200,9 +200,12 @@ def stack(samples: Sequence[Any]) -> Array:
     (dtype('float64'), dtype('O'))
     """
     types = set(map(type, samples))
-    if types in ({int}, {float}, {bool}):
+    if types and types <= {int, float, bool}:
         numbers = np.array(samples)
-        return np.array(samples, object) if types == {int} and numbers.dtype.kind == "f" else numbers
+        is_rounded = int in types and numbers.dtype.kind == "f" and (np.abs(numbers) >= 2**53).any()
+        return np.array(samples, object) if is_rounded else numbers
+    if len(types) == 1 and isinstance(samples[0], (np.number, np.bool_)):
+        return np.array(samples)
     cells = [_of_list(sample) if isinstance(sample, (list, tuple)) else sample for sample in samples]
     if all(isinstance(cell, _NUMBERS) and not isinstance(cell, np.character) for cell in cells):
         arrays = [np.asarray(cell) for cell in cells]

@@ -22,7 +22,7 @@ from hpcai.data.loading.reading import INTACT, count_of, read_block
 
 SAMPLE_RATE = "sample_rate"
 
-MIN_AHEAD_BYTES = 32 << 20
+MIN_AHEAD_BYTES = 16 << 20
 """Batches that are decoded ahead may take an eighth of a rank's memory, or these bytes."""
 
 EXAMPLE_SAMPLES = 8
@@ -141,7 +141,7 @@ class Decoder:
         try:
             while True:
                 waiting.extend(itertools.islice(shares, workers + 1 - len(waiting) - len(started)))
-                allowed = limit // self._largest_bytes if self._largest_bytes else 0
+                allowed = limit // (2 * self._largest_bytes) if self._largest_bytes else 0  # as cells, and stacked
                 while waiting and len(started) <= allowed:
                     started.append(pool.submit(self._decode, waiting.popleft(), seed, epoch))
                 if not started:

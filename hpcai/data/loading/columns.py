@@ -252,7 +252,7 @@ def held(column: FileColumn, values: Any) -> Any:
         return _held_cells(column, values)
     values = _plain(values)
     if column.kind in ("object", "null"):
-        return _held_objects(column, values)
+        return _held_cells(column._replace(dtype=None), objects_of(column, values))
     if column.kind == "numbers":
         if column.dtype.kind in "biu" and has_gaps(values):
             raise MissingValues(f"column {column.name!r}: expected {column} in each row, as the file states, got missing values")
@@ -287,14 +287,15 @@ def _held_cells(column: FileColumn, cells: list[Any]) -> Any:
     return pa.array(cells, pa.large_string() if column.kind == "text" else pa.large_binary()).view(pa.large_binary())
 
 
-def _held_objects(column: FileColumn, values: pa.Array) -> pa.Array:
+def objects_of(column: FileColumn, values: pa.Array) -> list[Any]:
+    """Return Arrow's values as the cells of a column of objects."""
+    values = _plain(values)
     if pa.types.is_struct(values.type) and tuple(field.name for field in values.type) == ENCODED:
         texts, arrays = (field.to_pylist() for field in values.flatten())
-        cells = [of_npy(array) if text is None else json.loads(text) for text, array in zip(texts, arrays, strict=True)]
-        return _held_cells(column, cells)
+        return [of_npy(array) if text is None else json.loads(text) for text, array in zip(texts, arrays, strict=True)]
     if column.dtype is None:
         column = column._replace(dtype=of_type("", values.type).dtype)
-    return _held_cells(column, values.to_pylist())
+    return [_as_array(cell, column) for cell in values.to_pylist()]
 
 
 def _held_lists(column: FileColumn, values: pa.Array) -> pa.Array:

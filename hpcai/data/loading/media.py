@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import io
+import re
+import struct
+import zlib
 from collections.abc import Iterable
 from importlib.util import find_spec
 from typing import Any
@@ -20,6 +23,23 @@ MAX_VALUES = 1 << 28
 
 _FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "PPM")
 """Pillow's other decoders are rare in data sets, and one starts a program."""
+
+_TRANSPOSES = {
+    2: "FLIP_LEFT_RIGHT",
+    3: "ROTATE_180",
+    4: "FLIP_TOP_BOTTOM",
+    5: "TRANSPOSE",
+    6: "ROTATE_270",
+    7: "TRANSVERSE",
+    8: "ROTATE_90",
+}
+"""What turns an image upright, by its EXIF orientation."""
+
+_CHUNKS = {b"RIFF": "<4sI", b"RF64": "<4sI", b"RIFX": ">4sI", b"FORM": ">4sI"}
+"""The layout of a chunk's name and size in WAV and AIFF files, by their first bytes."""
+
+_UNKNOWN_SIZE = 0x7F000000
+"""A program that writes a sound to a pipe states at least this size."""
 
 
 def require_for(columns: Iterable[Any]) -> None:
@@ -42,7 +62,7 @@ def image(content: bytes, mode: str | None) -> Array:
     mode: Pillow's, such as "RGB" or "L"; None keeps the file's. Images of more than 8 bits keep theirs, since Pillow would
     clip them.
     """
-    from PIL import Image, ImageOps, UnidentifiedImageError
+    from PIL import Image, UnidentifiedImageError
 
     try:
         opened = Image.open(io.BytesIO(content), formats=_FORMATS)
@@ -50,8 +70,36 @@ def image(content: bytes, mode: str | None) -> Array:
         raise ValueError(f"expected an image ({', '.join(_FORMATS)}), got {len(content):,} other bytes") from None
     with opened:
         _require_size(opened.width * opened.height * 3)
-        ImageOps.exif_transpose(opened, in_place=True)
-        return pixels(opened, mode)
+        opened.load()
+        if opened.format == "PNG":
+            _require_png_checksums(content)
+        array = pixels(_upright(opened), mode)
+        has_16_bits = opened.mode == "I" and opened.format in ("PNG", "PPM")  # which Pillow widens to 32
+        return array.astype(np.uint16) if has_16_bits else array
+
+
+def _upright(opened: Any) -> Any:
+    """Return an image turned as its EXIF data say. Pillow's own function also rewrites these, and fails on odd ones."""
+    from PIL import ExifTags, Image
+
+    try:
+        transpose = _TRANSPOSES.get(opened.getexif().get(ExifTags.Base.Orientation))
+    except Exception:  # the pixels are intact, and viewers show them as they are
+        return opened
+    return opened.transpose(Image.Transpose[transpose]) if transpose else opened
+
+
+def _require_png_checksums(content: bytes) -> None:
+    """Raise ValueError for damaged pixels, whose checksums Pillow does not read."""
+    start = 8
+    while start + 8 <= len(content):
+        size, name = struct.unpack_from(">I4s", content, start)
+        end = start + 8 + size
+        if name == b"IEND":
+            return
+        if name == b"IDAT" and zlib.crc32(memoryview(content)[start + 4 : end]) != int.from_bytes(content[end : end + 4]):
+            raise ValueError(f"expected pixels that match their checksum at byte {end:,}; the file is cut or damaged")
+        start = end + 4
 
 
 def raw_image(size: tuple[int, int], stored_mode: str, content: bytes, mode: str | None) -> Array:
@@ -66,7 +114,8 @@ def pixels(opened: Any, mode: str | None) -> Array:
     """Return a Pillow image as an array. mode: see `image`."""
     if mode not in (None, opened.mode) and not opened.mode.startswith(("I", "F")):
         opened = (opened.convert("RGBA") if "transparency" in opened.info else opened).convert(mode)
-    return np.array(opened)
+    array = np.array(opened)
+    return array.astype(array.dtype.newbyteorder("="), copy=False)
 
 
 def sound(content: bytes) -> tuple[Array, int]:
@@ -78,8 +127,58 @@ def sound(content: bytes) -> tuple[Array, int]:
     except soundfile.LibsndfileError as error:
         raise ValueError(f"expected a sound that soundfile reads: {error.error_string}") from None
     with opened:
+        if (stated := _stated_bytes(content)) > len(content) and stated < _UNKNOWN_SIZE:
+            raise ValueError(f"expected at least {stated:,} bytes, as the headers say, got {len(content):,}; the file is cut")
         _require_size(opened.frames * opened.channels)
-        return opened.read(dtype="float32"), opened.samplerate
+        waveform = opened.read(opened.frames, dtype="float32")
+        if len(waveform) < (stated := _stated_frames(opened, content)):
+            raise ValueError(f"expected {stated:,} frames, as the header says, got {len(waveform):,}; the file is cut or damaged")
+        return waveform, opened.samplerate
+
+
+def _stated_bytes(content: bytes) -> int:
+    """Return where a file's headers say that its sound ends, or 0. libsndfile takes a cut file for a shorter sound."""
+    magic = content[:4]
+    if magic in (b".snd", b"dns."):
+        return sum(struct.unpack_from(">2I" if magic == b".snd" else "<2I", content, 4))
+    if magic == b"riff":  # Wave64
+        return int.from_bytes(content[16:24], "little")
+    if magic == b"OggS":
+        return _ogg_end(content)
+    start = 12
+    while magic in _CHUNKS:
+        if start + 8 > len(content):
+            return start + 8 if content[start : start + 4] in (b"data", b"SSND") else 0
+        name, size = struct.unpack_from(_CHUNKS[magic], content, start)
+        if name in (b"data", b"SSND"):
+            return start + 8 + (int.from_bytes(content[28:36], "little") if magic == b"RF64" else int(size))
+        start += 8 + size + size % 2
+    return 0
+
+
+def _ogg_end(content: bytes) -> int:
+    """Return the end of the page that is marked as the last; if there is none, of a further page's header."""
+    header = struct.Struct("<5xB20xB")
+    end = 0
+    while content.startswith(b"OggS", end) and end + header.size <= len(content):
+        flags, segments = header.unpack_from(content, end)
+        end += header.size
+        end += segments + sum(content[end : end + segments])
+        if flags & 4:
+            return end
+    return end + header.size
+
+
+def _stated_frames(opened: Any, content: bytes) -> int:
+    """Return the length that a sound's header states, or 0."""
+    if opened.format == "NIST":
+        count = re.search(rb"sample_count -i (\d+)", content[:1024])
+        return int(count[1]) if count else 0
+    if opened.subtype.startswith("MPEG"):  # without a Xing header in the first frame the length is an estimate
+        tag_bytes = sum(byte << 7 * i for i, byte in enumerate(content[9:5:-1])) if content.startswith(b"ID3") else 0
+        if not re.search(b"Xing|Info", content[tag_bytes : tag_bytes + 64]):
+            return 0
+    return int(opened.frames)
 
 
 def _require_size(values: int) -> None:

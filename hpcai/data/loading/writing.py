@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import io
 import json
 import os
 import shutil
@@ -14,7 +16,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from hpcai.core.text import name_list, one_line
+from hpcai.core import progress
+from hpcai.core.text import counted, name_list, one_line
 from hpcai.core.xp import Array
 from hpcai.data import text, transforms
 from hpcai.data.loading import columns as forms
@@ -25,6 +28,9 @@ from hpcai.errors import DataError, UsageError
 
 STREAM = 2**32 - 1
 """The epoch whose random numbers choose the test samples."""
+
+PART_BYTES = 1 << 18
+"""The bytes of held cells that become Python's objects at a time, which take up to 30 times as many."""
 
 Counts = dict[str, tuple[int, int]]
 """By split, its files, and its samples or tokens."""
@@ -50,20 +56,27 @@ def write(
     partial = ranks.on_root(lambda: _begin(folder))
     sides_in_order = [*feeds, "test"]
     own: Counts = {}
+    activity = f"writing {folder}"
+    lines = progress.ProgressLines(activity)
 
     def write_sides(feed: Feed, number: int, rows: Rows, sides: dict[str, Array]) -> dict[str, int]:
-        parts = {side: forms.taken(rows, np.flatnonzero(chosen)) for side, chosen in sides.items() if chosen.any()}
-        return {
-            side: _write(partial / f"{side}-{number:05d}", feed.index.columns, part, tokenizing) for side, part in parts.items()
-        }
+        counts = {}
+        for side, chosen in sides.items():
+            if chosen.any():
+                part = rows if chosen.all() else forms.taken(rows, np.flatnonzero(chosen))
+                counts[side] = _write(partial / f"{side}-{number:05d}", feed.index.columns, part, tokenizing)
+        return counts
 
     try:
         for split, feed in feeds.items():
             for number, rows, ids in _shards(feed, shard_bytes, seed, shuffles):
                 is_test = transforms.uniform(transforms.sample_seeds(seed, STREAM, ids), 1)[:, 0] < test
                 sides = {split: ~is_test} | ({"test": is_test} if test else {})
-                for side, count in ranks.on_all(functools.partial(write_sides, feed, number, rows, sides)).items():
+                for side, count in ranks.on_all(functools.partial(write_sides, feed, number, rows, sides), activity).items():
                     own = _added(own, {side: (1, count)})
+                if ranks.rank == 0:
+                    lines.update(f"{counted(number + ranks.size, 'shard')} of {split}")
+            feed.release()
         counts = dict(sorted(ranks.allreduce_object(own, _added).items(), key=lambda item: sides_in_order.index(item[0])))
         if test and len(counts) < 2:
             raise DataError(f"--test {test:g}: expected samples for training and for testing, got only {name_list([*counts])}")
@@ -100,7 +113,9 @@ def _finish(partial: Path, folder: Path, tokenizing: Tokenizing | None) -> None:
 def _shards(feed: Feed, shard_bytes: int, seed: int, shuffles: bool) -> Iterator[tuple[int, Rows, Array]]:
     """Yield the number, the rows and the samples' numbers of each shard of this rank; the last may be empty. Collective."""
     index, rank, size = feed.index, feed.ranks.rank, feed.ranks.size
-    length = max(1, int(min(shard_bytes, feed.memory / 8) / index.size * index.samples))
+    spare = feed.memory - index.size / size if feed.caches else feed.memory / 4
+    affordable = min(feed.memory / 8, max(spare / 5, 8e6))  # writing holds a shard about four times
+    length = max(1, int(min(shard_bytes, affordable) / index.size * index.samples))
 
     def cut(total: int) -> tuple[int, int]:
         return min(rank * length, total), min((rank + 1) * length, total)
@@ -114,13 +129,18 @@ def _write(stem: Path, columns: tuple[FileColumn, ...], rows: Rows, tokenizing: 
     """Write a file, and return the number of its samples or tokens."""
     if tokenizing is not None:
         dtype = np.uint16 if tokenizing.tokens.size <= 1 << 16 else np.uint32
-        texts = (cell for cell in forms.cells_of(columns[0], rows[columns[0].name]) if cell)
+        texts = (cell for cells in _in_parts(columns[0], rows[columns[0].name]) for cell in cells if cell)
         pieces = [np.array([*tokenizing.tokens.prompt(cell), tokenizing.end], dtype) for cell in texts]
         np.save(stem.with_suffix(".npy"), tokens := np.concatenate([np.zeros(0, dtype), *pieces]))
         return len(tokens)
     features = {column.name: feature for column in columns if (feature := _feature(column))}
     notes = {"huggingface": json.dumps({"info": {"features": features}})} if features else None
-    table = pa.table({column.name: _arrow(column, rows[column.name]) for column in columns}, metadata=notes)
+    arrays = [_arrow(column, rows[column.name]) for column in columns]
+    fields = [
+        pa.field(column.name, array.type, metadata=forms.OBJECTS if _is_untyped(column) else None)
+        for column, array in zip(columns, arrays, strict=True)
+    ]
+    table = pa.table(arrays, schema=pa.schema(fields, notes))
     group = max(1, int(BLOCK_BYTES / max(forms.size_of(rows), 1) * len(table)))
     try:
         pq.write_table(table, stem.with_suffix(".parquet"), group, compression="zstd", write_page_checksum=True)
@@ -136,26 +156,108 @@ def _feature(column: FileColumn) -> dict[str, Any] | None:
     return {"_type": "ClassLabel", "names": [*column.classes]} if column.classes else None
 
 
-def _arrow(column: FileColumn, values: Any) -> pa.Array:
-    """Return held values as Arrow's. Raises: DataError for values that have no Arrow type."""
+def _is_untyped(column: FileColumn) -> bool:
+    """Return whether a column has no Arrow type that Parquet holds, so that each file chooses one for its cells."""
+    if column.kind != "numbers":
+        return column.kind == "object"
+    dtype = column.dtype
+    if dtype.kind in "mM":
+        return np.datetime_data(dtype) not in (("s", 1), ("ms", 1), ("us", 1), ("ns", 1)) and dtype != "datetime64[D]"
+    if dtype.kind in "SU":
+        return bool(column.shape)
+    return dtype.kind not in "biuf" or dtype.itemsize > 8 or 0 in column.shape
+
+
+def _arrow(column: FileColumn, values: Any) -> Any:
+    """Return held values as Arrow's, from which the loader reads the same. Raises: DataError if there are none."""
+    if _is_untyped(column):
+        return _objects(column, values)
+    if column.kind == "numbers":
+        array = pa.array(values.tolist() if column.dtype.kind in "SU" else values.reshape(-1))
+        for side in reversed(column.shape):
+            array = pa.FixedSizeListArray.from_arrays(array, side)
+        return array
+    if column.kind in MEDIA:
+        fields = [values.cast(pa.binary()), pa.nulls(len(values), pa.string())]
+        return pa.StructArray.from_arrays(fields, ["bytes", "path"], mask=values.is_null())
+    if column.kind in ("text", "bytes"):
+        return values.view(pa.large_string()) if column.kind == "text" else values
+    if column.kind == "null":
+        return pa.nulls(len(values))
+    arrow_type = pa.from_numpy_dtype(column.dtype)
+    if column.kind == "list":
+        arrow_type = pa.list_(arrow_type)
+    if column.dtype.kind in "mM":  # Arrow takes NaT for missing only in flat arrays
+        offsets, content = forms.buffers(values)
+        ends = pa.array(offsets // column.dtype.itemsize, pa.int32())
+        return pa.ListArray.from_arrays(ends, pa.array(content.view(column.dtype)), mask=values.is_null())
+    return pa.chunked_array([pa.array(cells, arrow_type) for cells in _in_parts(column, values)])
+
+
+def _in_parts(column: FileColumn, values: Any) -> Iterator[list[Any]]:
+    """Yield the cells of held values, some at a time."""
+    step = max(1, PART_BYTES * len(values) // max(values.nbytes, 1))
+    for start in range(0, len(values), step):
+        cells = forms.cells_of(column, values[start : start + step])
+        yield [*cells] if cells.dtype == object else [cells[i, ...] for i in range(len(cells))]
+
+
+def _objects(column: FileColumn, values: Any) -> pa.ChunkedArray:
+    """Return objects in an Arrow type if one gives them back unchanged, else each as JSON or as an .npy file."""
+    with contextlib.suppress(pa.ArrowException, OverflowError, ValueError, TypeError):
+        arrow_type = column.arrow_type
+        if arrow_type is None:
+            schemas = [pa.schema({"": _inferred(cells)}) for cells in _in_parts(column, values)]
+            arrow_type = pa.unify_schemas(schemas).types[0]
+        pq.write_table(pa.table({column.name: pa.nulls(0, arrow_type)}), io.BytesIO())  # raises for a type that Parquet lacks
+        chunks = [_verified(pa.array(map(_listed, cells), arrow_type), cells) for cells in _in_parts(column, values)]
+        return pa.chunked_array(chunks)
+    encoded = pa.struct(zip(forms.ENCODED, (pa.large_string(), pa.large_binary()), strict=True))
     try:
-        if column.kind == "numbers":
-            array = pa.array(values.reshape(-1))
-            for side in reversed(column.shape):
-                array = pa.FixedSizeListArray.from_arrays(array, side)
-            return array
-        if column.kind in MEDIA:
-            fields = [values.cast(pa.binary()), pa.nulls(len(values), pa.string())]
-            return pa.StructArray.from_arrays(fields, ["bytes", "path"], mask=values.is_null())
-        if column.kind in ("text", "bytes"):
-            return values.view(pa.large_string()) if column.kind == "text" else values
-        cells = forms.cells_of(column, values)
-        found = {(cell.dtype, cell.ndim) if isinstance(cell, np.ndarray) else None for cell in cells if cell is not None}
-        form = (column.dtype, 1) if column.kind == "list" else found.pop() if len(found) == 1 else None
-        arrow_type = form and functools.reduce(lambda inner, _: pa.list_(inner), range(form[1]), pa.from_numpy_dtype(form[0]))
-        return pa.array([cell.tolist() if isinstance(cell, np.ndarray) else cell for cell in cells], arrow_type)
-    except (pa.ArrowException, OverflowError) as error:
+        chunks = [_verified(pa.array(map(_encoded, cells), encoded), cells) for cells in _in_parts(column, values)]
+    except (TypeError, ValueError) as error:
         raise DataError(
             f"column {column.name!r}: expected values of one type that Parquet can hold: {one_line(error)}; "
             "leave the column out with --columns"
         ) from None
+    return pa.chunked_array(chunks)
+
+
+def _inferred(cells: list[Any]) -> pa.DataType:
+    array = next((cell for cell in cells if isinstance(cell, np.ndarray)), None)
+    if array is None:
+        return pa.infer_type(cells)
+    arrow_type = pa.from_numpy_dtype(array.dtype)
+    for _ in array.shape:
+        arrow_type = pa.list_(arrow_type)
+    return arrow_type
+
+
+def _listed(cell: Any) -> Any:
+    return cell.tolist() if isinstance(cell, np.ndarray) else cell
+
+
+def _encoded(cell: Any) -> tuple[str | None, bytes | None]:
+    if not isinstance(cell, np.ndarray):
+        return json.dumps(cell), None
+    np.save(content := io.BytesIO(), cell, allow_pickle=False)
+    return None, content.getvalue()
+
+
+def _verified(array: pa.Array, cells: list[Any]) -> pa.Array:
+    """Return the array. Raises: ValueError unless the loader reads these cells from it."""
+    if not _is_same(forms.objects_of(FileColumn("", "object"), array), cells):
+        raise ValueError("they would be read as other values")
+    return array
+
+
+def _is_same(first: Any, second: Any) -> bool:
+    if type(first) is not type(second):
+        return False
+    if isinstance(first, np.ndarray):
+        return (first.dtype, first.shape, first.tobytes()) == (second.dtype, second.shape, second.tobytes())
+    if isinstance(first, dict):
+        return first.keys() == second.keys() and all(_is_same(value, second[key]) for key, value in first.items())
+    if isinstance(first, (list, tuple)):
+        return len(first) == len(second) and all(map(_is_same, first, second))
+    return bool(first == second or (first != first and second != second))

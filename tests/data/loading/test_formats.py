@@ -282,7 +282,6 @@ def test_npy_files_are_columns_and_shards(tmp_path, place):
     "arrays, message",
     [
         ({"x": np.zeros(3), "y": np.zeros(4)}, "expected the columns of one set of samples"),
-        ({"x": np.zeros((3, 2), order="F")}, "got Fortran order"),
         ({"x": np.array([{}])}, "got Python objects"),
         ({"x": np.zeros((0, 2))}, "expected at least one sample"),
     ],
@@ -569,20 +568,19 @@ def test_the_last_value_of_a_repeated_json_key_counts(tmp_path):
     assert files.whole(tmp_path)["a"].tolist() == [2, 3]
 
 
-@pytest.mark.parametrize("is_random", [False, True])
-def test_a_compressed_file_beyond_half_of_the_memory_is_refused(tmp_path, is_random):
-    text = np.random.default_rng(0).bytes(40_000).hex() if is_random else "a" * 40_000
-    (tmp_path / "a.jsonl.gz").write_bytes(gzip.compress(json.dumps({"text": text}).encode()))
-    with pytest.raises(DataError, match="in a compressed file, which is read at once, got more; unpack the file"):
-        files.whole(tmp_path, memory=1 << 16, skip_broken=True)
-    assert files.whole(tmp_path)["text"].tolist() == [text]
+def test_a_compressed_file_is_read_in_parts(tmp_path):
+    texts = [f"{i:01000d}" for i in range(40)]
+    (tmp_path / "a.jsonl.gz").write_bytes(gzip.compress(lines(pa.table({"txt": texts}))))
+    files.tar(tmp_path / "a.tgz", [(f"{i}.txt", text.encode()) for i, text in enumerate(texts)], "w:gz")
+    for name in ("a.jsonl.gz", "a.tgz"):
+        assert files.whole(tmp_path / name, memory=1 << 16)["txt"].tolist() == texts
 
 
 def test_a_file_whose_samples_change_after_the_scan_is_named(tmp_path):
     (tmp_path / "a.jsonl").write_text('{"a":1}\n{"a":2}\n')
     loader = files.alone(tmp_path, cache=False)
     (tmp_path / "a.jsonl").write_text('{"a":123456789}\n')
-    with pytest.raises(DataError, match="expected 2 samples, as at the start, got 1"):
+    with pytest.raises(DataError, match="a.jsonl.* at the start, got "):
         next(iter(loader))
 
 
@@ -612,7 +610,7 @@ def test_mds_has_plain_pixels_and_arrays_of_a_stated_dtype(tmp_path):
     [
         ({"raw_data": {}}, "index.json: expected the index of MDS shards"),
         ({"samples": 1000}, "expected fewer samples in 22 bytes, got 1,000"),
-        ({"column_sizes": [4]}, "expected a sample of 8 bytes at byte 14, got 4"),
+        ({"column_sizes": [4]}, "expected a sample of 8 bytes, got 4"),
     ],
 )
 def test_an_mds_index_that_does_not_describe_its_shard_is_refused(tmp_path, change, words):

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import json
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import numpy as np
-
 from hpcai.core.text import in_bytes, one_line
 from hpcai.data.loading import lazy_arrow as pa
-from hpcai.data.loading.columns import FileColumn, common, of_type, with_gaps
+from hpcai.data.loading.columns import FileColumn, common, is_list, of_type, with_gaps
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, codec_of, compressed
-from hpcai.data.loading.storage import DataFile
+from hpcai.data.loading.storage import DataFile, RangeFile
 
 MAX_SKIPPED = 1000
-"""A file with more broken lines counts as broken as a whole."""
+"""A file with more broken lines than these, and than intact ones, counts as broken as a whole."""
+
+_FIRST_OBJECT = re.compile(rb"(?:\xef\xbb\xbf)?\s*\{")
+
+_DECODER = json.JSONDecoder()
 
 _OBJECT_BYTES = 16
 """About the bytes that a cell takes in memory beyond its text, at most."""
@@ -25,39 +29,49 @@ _OBJECT_BYTES = 16
 class JsonLines(FileFormat):
     """The layout is the offset of each block and the number of its first line. A compressed file is one block."""
 
-    name, suffixes = "JSON lines", (*compressed(".jsonl", ".ndjson"), *compressed(".json")[1:])
+    name = "JSON lines"
+    suffixes = (*compressed(".jsonl", ".ndjson"), *compressed(".json")[1:])
+    streams_blocks = True
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
         columns: dict[str, FileColumn] = {}
         filled: dict[str, int] = {}
-        rows, sizes, starts, skipped = [], [], [(0, 1)], list[str]()
-        for content in self._blocks(shard.files[0]):
-            count, found = _types(content, starts[-1][1], skipped if self.options.skip_broken else None)
+        rows = []
+        sizes = []
+        starts = [(0, 1)]
+        skipped: list[str] = []
+        for content in self._pieces(shard.files[0]):
+            offset, line = starts[-1]
+            count, found = _types(content, line, skipped if self.options.skip_broken else None)
             for column, values in found:
                 known = columns.setdefault(column.name, column)
                 columns[column.name] = common(known, column) or self.common(known, column)
                 filled[column.name] = filled.get(column.name, 0) + values
             rows.append(count)
             sizes.append(len(content) + count * len(found) * _OBJECT_BYTES)
-            starts.append((starts[-1][0] + len(content), starts[-1][1] + content.count(b"\n")))
-        complete = [column if filled[name] == sum(rows) else self.with_gaps(column) for name, column in columns.items()]
-        return FileShard(shard.files, tuple(complete), rows, sizes, starts, skipped)
+            starts.append((offset + len(content), line + content.count(b"\n")))
+            if len(skipped) > MAX_SKIPPED and len(skipped) > sum(rows):
+                raise ValueError(f"{skipped[0]}; most other lines are broken too")
+        complete = tuple(column if filled[name] == sum(rows) else with_gaps(column) for name, column in columns.items())
+        if codec_of(shard.files[0]):
+            return FileShard(shard.files, complete, [sum(rows)], [sum(sizes)], None, skipped)
+        return FileShard(shard.files, complete, rows, sizes, starts, skipped)
 
-    def _blocks(self, file: DataFile) -> Iterator[bytes]:
+    def _pieces(self, file: DataFile) -> Iterator[bytes]:
         """Yield the file in pieces of whole lines."""
-        if codec_of(file):
-            yield self.unpacked(file)
-            return
-        rest = b""
-        for start in range(0, file.size, BLOCK_BYTES):
-            piece = self.storage.read(file, start, min(start + BLOCK_BYTES, file.size))
-            end = piece.rfind(b"\n") + 1 if start + BLOCK_BYTES < file.size else len(piece)
-            if end:
-                yield rest + piece[:end]
-            rest = piece[end:] if end else rest + piece
-            if len(rest) > (limit := min(self.options.block_limit, 1 << 28)):
-                raise ValueError(f"expected an object on each line, got a line of more than {in_bytes(limit)}")
+        with RangeFile(self.storage, file, BLOCK_BYTES) as source:
+            stream = pa.CompressedInputStream(source, codec) if (codec := codec_of(file)) else source
+            rest = b""
+            following = stream.read(BLOCK_BYTES)
+            while piece := following:
+                following = stream.read(BLOCK_BYTES)
+                end = piece.rfind(b"\n") + 1 if following else len(piece)
+                if end:
+                    yield rest + piece[:end]
+                rest = piece[end:] if end else rest + piece
+                if len(rest) > (limit := min(self.options.block_limit, 1 << 28)):
+                    raise ValueError(f"expected an object on each line, got a line of more than {in_bytes(limit)}")
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn:
         """Return a column of objects, since JSON allows any value in each line."""
@@ -67,19 +81,30 @@ class JsonLines(FileFormat):
         """See FileFormat."""
         return with_gaps(column)
 
-    def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
+    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
         """See FileFormat."""
-        (file,), ((start, line), (stop, _)) = shard.files, shard.layout[block : block + 2]
-        content = self.unpacked(file) if codec_of(file) else self.storage.read(file, start, stop)
-        if not shard.skipped and all(column.kind in ("text", "numbers", "list") for column in columns):
-            schema = pa.schema([(column.name, _arrow_type(column)) for column in columns])
-            try:
-                table = _parsed(content, pa.json.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"))
-                return {column.name: table[column.name] for column in columns}
-            except pa.ArrowInvalid:
-                pass  # Python's parser names the line, and takes more
-        objects = parse_lines(content, line, [] if shard.skipped else None)
-        return {column.name: [row.get(column.name) for row in objects] for column in columns}
+        (file,) = shard.files
+        if not columns:
+            yield {}
+        elif codec_of(file):
+            line = 1
+            for content in self._pieces(file):
+                yield _values(content, line, columns, bool(shard.skipped))
+                line += content.count(b"\n")
+        else:
+            (start, line), (stop, _) = shard.layout[block : block + 2]
+            yield _values(self.storage.read(file, start, stop), line, columns, bool(shard.skipped))
+
+
+def _values(content: bytes, first_line: int, columns: Sequence[FileColumn], skips: bool) -> dict[str, Any]:
+    """Return the values of these lines by column. skips: whether the scan has left out lines of the file."""
+    if not skips and all(column.kind in ("text", "numbers", "nullable", "list") for column in columns):
+        schema = pa.schema([(column.name, _arrow_type(column)) for column in columns])
+        with contextlib.suppress(ValueError):  # Python's parser names the line, and takes more
+            table = _parsed(content, pa.json.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"))
+            return {column.name: table[column.name] for column in columns}
+    objects = parse_lines(content, first_line, [] if skips else None)
+    return {column.name: [row.get(column.name) for row in objects] for column in columns}
 
 
 def _arrow_type(column: FileColumn) -> pa.DataType:
@@ -89,6 +114,8 @@ def _arrow_type(column: FileColumn) -> pa.DataType:
 
 
 def _parsed(content: bytes, options: Any = None) -> pa.Table:
+    if not _FIRST_OBJECT.match(content):  # Arrow crashes on a first line "null"
+        raise ValueError("expected a JSON object")
     reading = pa.json.ReadOptions(use_threads=False, block_size=min(len(content) + 1, 1 << 30))
     table = pa.json.read_json(pa.BufferReader(content), reading, options)
     table.validate(full=True)  # the parser does not check UTF-8
@@ -97,51 +124,76 @@ def _parsed(content: bytes, options: Any = None) -> pa.Table:
 
 def _types(content: bytes, first_line: int, skipped: list[str] | None) -> tuple[int, list[tuple[FileColumn, int]]]:
     """Return the number of objects in these lines, and each column with its number of values. Raises: ValueError."""
-    try:
+    with contextlib.suppress(pa.ArrowException, ValueError):
         table = _parsed(content)
-        floats = (column.to_numpy() for column in table.columns if pa.types.is_floating(column.type))
-        if not any((np.abs(values) >= 2.0**63).any() for values in floats):  # Arrow rounds whole numbers beyond 64 bits
-            columns = zip(table.schema.names, table.columns, strict=True)
-            return len(table), [(_column(name, column.type), len(table) - column.null_count) for name, column in columns]
-    except pa.ArrowException:
-        pass
+        columns = zip(table.schema.names, table.columns, strict=True)
+        found = [(_column(name, values), len(table) - values.null_count) for name, values in columns]
+        is_rounded = any(column.has_large_integers and column.dtype.kind == "f" for column, _ in found)
+        has_null_line = all(count < len(table) for _, count in found) and b"\nnull" in content
+        if not is_rounded and not has_null_line:
+            return len(table), found
     objects = parse_lines(content, first_line, skipped)
     found = []
     for name in dict.fromkeys(name for row in objects for name in row):
         values = [row[name] for row in objects if row.get(name) is not None]
-        try:
-            is_mixed = len({type(value) for value in values} - {float}) > 1
-            column = FileColumn(name, "object") if is_mixed else _column(name, pa.array(values).type)
-        except (pa.ArrowException, OverflowError):
-            column = FileColumn(name, "object")
-        found.append((column, len(values)))
+        found.append((_column_of_cells(name, values), len(values)))
     return len(objects), found
 
 
-def _column(name: str, arrow_type: pa.DataType) -> FileColumn:
-    """Return the column for a type that Arrow inferred. Arrow takes some texts for times; they stay texts."""
-    column = of_type(name, arrow_type)
-    if column.dtype is not None and column.dtype.kind == "M":
+def _column_of_cells(name: str, cells: list[Any]) -> FileColumn:
+    """Return the column for values of Python's parser."""
+    leaves = cells
+    while (types := set(map(type, leaves))) == {list}:
+        leaves = [element for cell in leaves for element in cell if element is not None]
+    if types == {str} and leaves is cells:
+        return FileColumn(name, "text")
+    if types == {bool} or types <= {int, float}:
+        with contextlib.suppress(pa.ArrowException, OverflowError):  # for integers that it would round
+            column = _column(name, pa.array(cells))
+            return column._replace(has_large_integers=False) if float in types else column
+    return FileColumn(name, "object")
+
+
+def _column(name: str, values: Any) -> FileColumn:
+    """Return the column for values whose type Arrow has inferred. Arrow takes some texts for times; they stay texts."""
+    column = of_type(name, values.type)
+    while is_list(values.type):
+        values = pa.compute.list_flatten(values)
+    if pa.types.is_null(values.type):
+        return column
+    if column.dtype is None:
+        return FileColumn(name, column.kind)
+    if column.dtype.kind == "M":
         return FileColumn(name, "text" if column.kind == "numbers" else "object")
-    if pa.types.is_list(arrow_type) and pa.types.is_null(arrow_type.value_type):  # only empty lists, which fit any list
-        return FileColumn(name, "list", np.dtype(np.int64))
-    return column
+    largest = max(abs(bound or 0) for bound in pa.compute.min_max(values).as_py().values())
+    return FileColumn(name, column.kind, column.dtype, has_large_integers=largest >= 2**53)
 
 
 def parse_lines(content: bytes, first_line: int, skipped: list[str] | None) -> list[dict[str, Any]]:
-    """Return the object of each line that is not blank. For any other line add a reason to `skipped`, or raise ValueError."""
+    """Return the objects of these lines. For a line with anything else add a reason to `skipped`, or raise ValueError."""
     objects = []
-    for number, line in enumerate(content.removeprefix(codecs.BOM_UTF8).split(b"\n"), first_line):
-        if line.strip():
-            try:
-                value = json.loads(line.decode())
-                problem = "" if isinstance(value, dict) else f", got {type(value).__name__}"
-            except (ValueError, RecursionError) as error:
-                problem = f": {error.msg if isinstance(error, json.JSONDecodeError) else one_line(error)}"
-            if not problem:
-                objects.append(value)
-            elif skipped is None or len(skipped) >= MAX_SKIPPED:
-                raise ValueError(f"line {number:,}: expected a JSON object{problem}")
-            else:
-                skipped.append(f"line {number:,}: expected a JSON object{problem}")
+    for number, line in enumerate(content.split(b"\n"), first_line):
+        try:
+            objects += _objects(line)
+        except (ValueError, RecursionError) as error:
+            problem = error.msg if isinstance(error, json.JSONDecodeError) else one_line(error)
+            reason = f"line {number:,}: expected a JSON object{', ' if problem.startswith('got ') else ': '}{problem}"
+            if skipped is None:
+                raise ValueError(reason) from None
+            skipped.append(reason)
+    return objects
+
+
+def _objects(line: bytes) -> list[dict[str, Any]]:
+    """Return a line's objects. Where files were joined there may be several, which Arrow's parser takes too."""
+    text = line.removeprefix(codecs.BOM_UTF8).strip().decode()
+    objects = []
+    start = 0
+    while start < len(text):
+        value, start = _DECODER.raw_decode(text, start)
+        if not isinstance(value, dict):
+            raise ValueError(f"got {type(value).__name__}")
+        objects.append(value)
+        while text[start : start + 1].isspace():
+            start += 1
     return objects

@@ -8,7 +8,7 @@ import math
 import re
 import struct
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.lib import format as npy_format
@@ -16,7 +16,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from hpcai.core.text import counted
 from hpcai.data.loading.columns import FileColumn
-from hpcai.data.loading.formats.format import FileFormat, FileShard, even_blocks
+from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, even_blocks
 from hpcai.data.loading.storage import DataFile
 from hpcai.errors import DataError, UsageError
 
@@ -29,10 +29,22 @@ _MAGIC = {20240520: "<u2", 20240801: "<u4"}
 _NUMBER = re.compile(r"(?:^|[-_.])\d+(?:-of-\d+)?$|\d{3,}$")
 """The number of a shard at the end of a name. A short number needs a separator, as x1 and x2 may be columns."""
 
+_MAX_GAP_BYTES = 1 << 16
+"""Ranges of a file that are nearer to each other are read in one request."""
+
+
+class NpyHeader(NamedTuple):
+    """An array in a file. offset: of its values."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype
+    offset: int
+    is_fortran: bool = False
+
 
 class Npy(FileFormat):
     """A file is a column with a row for each sample, named as the file is: x-001.npy and y-001.npy are the columns x and y of one
-    shard. The layout is the offset of each file's values, and their dtype.
+    shard. The layout is the header of each file.
     """
 
     name, skips_unwanted = "npy", True
@@ -41,51 +53,72 @@ class Npy(FileFormat):
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
         """See FileFormat."""
-        groups: dict[tuple[str, str], list[DataFile]] = {}
+        groups: dict[tuple[Any, ...], list[DataFile]] = {}
         for file in files:
             if self.options.wants(_parts(file)[0]):
-                groups.setdefault((file.name.rpartition("/")[0], _parts(file)[1]), []).append(file)
+                groups.setdefault((file.name.rpartition("/")[0], file.split, _parts(file)[1]), []).append(file)
         return [FileShard(tuple(group)) for group in groups.values()] or super().shards(files, listed)
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
         headers = [self.header(file) for file in shard.files]
-        counts = [shape[0] for shape, _, _ in headers]
+        counts = [header.shape[0] for header in headers]
         if len(set(counts)) > 1 or len({_parts(file)[0] for file in shard.files}) < len(counts):
             files = ", ".join(
                 f"{file.path} with {counted(count, 'row')}" for file, count in zip(shard.files, counts, strict=True)
             )
             raise DataError(f"expected the columns of one set of samples, got {files}; name the files, or the columns")
         columns = tuple(
-            FileColumn(_parts(file)[0], "numbers", dtype.newbyteorder("="), shape[1:])
-            for file, (shape, dtype, _) in zip(shard.files, headers, strict=True)
+            FileColumn(_parts(file)[0], "numbers", header.dtype.newbyteorder("="), header.shape[1:])
+            for file, header in zip(shard.files, headers, strict=True)
         )
         width = sum(column.width for column in columns)
         rows = even_blocks(counts[0], width)
-        return FileShard(shard.files, columns, rows, [count * width for count in rows], [header[1:] for header in headers])
+        return FileShard(shard.files, columns, rows, [count * width for count in rows], headers)
 
-    def header(self, file: DataFile) -> tuple[tuple[int, ...], np.dtype, int]:
-        """Return the shape and the dtype of a file's array, and the offset of its values."""
+    def header(self, file: DataFile) -> NpyHeader:
+        """Return a file's header. Raises: DataError, and ValueError if the file has another size than that states."""
         with self.open(file, 4096) as source:
             version = npy_format.read_magic(source)
             read = npy_format.read_array_header_1_0 if version == (1, 0) else npy_format.read_array_header_2_0
-            (shape, is_fortran, dtype), offset = read(source), source.tell()
-        if dtype.hasobject or not shape or (is_fortran and sum(side > 1 for side in shape) > 1):
-            actual = "Python objects" if dtype.hasobject else "Fortran order" if shape else "a single number"
-            raise DataError(f"{file.path}: expected rows of numbers, got {actual}; save np.ascontiguousarray(x) of a numeric x")
-        if file.size < (expected := offset + math.prod(shape) * dtype.itemsize):
-            raise ValueError(f"expected {expected:,} bytes for the shape {shape}, got {file.size:,}")
-        return shape, dtype, offset
+            shape, is_fortran, dtype = read(source)
+            offset = source.tell()
+        if dtype.hasobject or not shape:
+            actual = "Python objects" if dtype.hasobject else "a single number"
+            raise DataError(f"{file.path}: expected rows of numbers, got {actual}; save an array with a numeric dtype")
+        if file.size != (expected := offset + math.prod(shape) * dtype.itemsize):
+            advice = "; save one array in each file" if file.size > expected else ""
+            raise ValueError(f"expected {expected:,} bytes for the shape {shape}, got {file.size:,}{advice}")
+        return NpyHeader(shape, dtype, offset, is_fortran)
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """See FileFormat."""
-        values, names, count = {}, {column.name for column in columns}, shard.rows[block]
-        for file, column, (dtype, offset) in zip(shard.files, shard.columns, shard.layout, strict=True):
-            if column.name in names:
-                start = offset + block * shard.rows[0] * column.width
-                content = self.storage.read(file, start, start + count * column.width)
-                values[column.name] = np.frombuffer(content, dtype).reshape(count, *column.shape)
-        return values
+        names = {column.name for column in columns}
+        return {
+            column.name: self._rows(file, header, block * shard.rows[0], shard.rows[block])
+            for file, column, header in zip(shard.files, shard.columns, shard.layout, strict=True)
+            if column.name in names
+        }
+
+    def _rows(self, file: DataFile, header: NpyHeader, first: int, count: int) -> Any:
+        """Return `count` rows. In Fortran order they have a strip of the file for each value of a row."""
+        total, *shape = header.shape
+        width = math.prod(shape)
+        itemsize = header.dtype.itemsize
+
+        def content(start: int, length: int) -> bytes:
+            return self.storage.read(file, header.offset + start * itemsize, header.offset + (start + length) * itemsize)
+
+        if not header.is_fortran:
+            return np.frombuffer(content(first * width, count * width), header.dtype).reshape(count, *shape)
+        stride = total * itemsize
+        step = max(1, BLOCK_BYTES // stride) if (total - count) * itemsize <= _MAX_GAP_BYTES else 1
+        strips = np.empty((width, count), header.dtype)
+        for i in range(0, width, step):
+            part = strips[i : i + step]
+            raw = content(i * total + first, (len(part) - 1) * total + count)
+            part[...] = np.ndarray(part.shape, header.dtype, raw, strides=(stride, itemsize))
+        return np.ascontiguousarray(strips.reshape(*reversed(shape), count).T)
 
 
 def _parts(file: DataFile) -> tuple[str, str]:
@@ -113,14 +146,14 @@ class TokenFiles(Npy):
         (file,), context = shard.files, self.options.context
         if context is None:
             raise UsageError(f"{file.path}: expected the number of tokens in a sample, as in context=1024")
-        shape, dtype, offset = self.header(file) if file.name.lower().endswith(".npy") else self._plain_header(file)
+        shape, dtype, offset, _ = self.header(file) if file.name.lower().endswith(".npy") else self._plain_header(file)
         if len(shape) != 1 or dtype.kind not in "ui":
             raise DataError(f"{file.path}: expected one row of whole numbers as tokens, got {dtype} of shape {shape}")
         column = FileColumn(TOKENS, "numbers", dtype.newbyteorder("="), (context + 1,))
         rows = even_blocks(max(shape[0] - 1, 0) // context, column.width)
         return FileShard(shard.files, (column,), rows, [count * column.width for count in rows], (dtype, offset))
 
-    def _plain_header(self, file: DataFile) -> tuple[tuple[int, ...], np.dtype, int]:
+    def _plain_header(self, file: DataFile) -> NpyHeader:
         magic, _, count = struct.unpack("<3i", self.storage.read(file, 0, 12)) if file.size >= _HEADER_BYTES else (0, 0, 0)
         if magic in _MAGIC:
             dtype, offset = np.dtype(_MAGIC[magic]), _HEADER_BYTES
@@ -141,7 +174,7 @@ class TokenFiles(Npy):
             raise ValueError(
                 f"expected {offset + count * dtype.itemsize:,} bytes for {count:,} tokens of {dtype}, got {file.size:,}"
             )
-        return (count,), dtype, offset
+        return NpyHeader((count,), dtype, offset)
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """See FileFormat."""

@@ -2,115 +2,203 @@
 
 from __future__ import annotations
 
+import collections
 import io
 import json
 import re
 import tarfile
-from collections.abc import Iterator, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcai.core.text import printable
+from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading import media
-from hpcai.data.loading.columns import FileColumn
+from hpcai.data.loading.columns import BrokenCell, FileColumn, decoded, of_npy
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, codec_of, compressed
+from hpcai.data.loading.storage import DataFile
 from hpcai.errors import DataError
 
 KEY = "__key__"
 
+_MAX_PADDING = 1 << 20
+"""The bytes after an archive's last member that must be zeros."""
+
 _NAME = re.compile(r"((?:.*/)?[^./][^./]*)\.([^/]+)")
 
-_WHOLE_NUMBERS = (".cls", ".cls2", ".class", ".count", ".index", ".inx", ".id")
+_INTEGERS = (".cls", ".cls2", ".class", ".count", ".index", ".inx", ".id")
+"""These have integers, or else names."""
 
-_OBJECTS: dict[str, Any] = {".json": json.loads, ".npy": lambda content: np.load(io.BytesIO(content), allow_pickle=False)}
+_OBJECTS: dict[str, Any] = {".json": json.loads, ".npy": of_npy}
 """The decoders of other values. Pickles stay bytes, since reading a pickle runs its code."""
+
+
+class TarSample(NamedTuple):
+    """contents: by extension the bytes or a BrokenCell, of the members that were read; sizes: of all; end: in the archive."""
+
+    key: str
+    contents: dict[str, Any]
+    sizes: dict[str, int]
+    end: int
 
 
 class WebDataset(FileFormat):
     """A scan reads every header. The layout is the offset of each block; a compressed file is one block."""
 
-    name, suffixes = "WebDataset", (*compressed(".tar"), ".tgz")
+    name = "WebDataset"
+    suffixes = (*compressed(".tar"), ".tgz")
+    streams_blocks = True
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
-        (file,), names = shard.files, {KEY: None}
-        rows, sizes, offsets = [0], [0], [0]
-        with io.BytesIO(self.unpacked(file)) if codec_of(file) else self.open(file, 4 * BLOCK_BYTES) as source:
-            end, keys = 0, set[str]()
-            for key, members in _samples(source, is_whole=True):
+        (file,) = shard.files
+        names = {KEY: 0}
+        rows = [0]
+        sizes = [0]
+        offsets = [0]
+        end = 0
+        keys = set[str]()
+        integers = collections.Counter[str]()
+        others = collections.Counter[str]()
+        with self._open(file) as source:
+            for sample in _samples(source, lambda name: _suffix(name) in _INTEGERS, is_whole=True):
                 if end - offsets[-1] >= BLOCK_BYTES and not codec_of(file):
-                    rows, sizes, offsets = [*rows, 0], [*sizes, 0], [*offsets, end]
-                if key in keys:
+                    rows.append(0)
+                    sizes.append(0)
+                    offsets.append(end)
+                if sample.key in keys:
                     raise DataError(
-                        f"{file.path}: expected the files of a sample next to each other, got those of {printable(key)} apart; "
-                        "pack them with tar --sort=name"
+                        f"{file.path}: expected the files of a sample next to each other, got those of {printable(sample.key)} "
+                        "apart; pack them with tar --sort=name"
                     )
-                keys.add(key)
-                names.update(dict.fromkeys(members))
+                keys.add(sample.key)
+                names.update(sample.sizes)
+                for name, content in sample.contents.items():
+                    number = decoded(int, content)
+                    counts = integers if isinstance(number, int) and abs(number) < 2**63 else others
+                    counts[name] += 1
                 rows[-1] += 1
-                sizes[-1] += len(key) + sum(member.size + 16 for name, member in members.items() if self.options.wants(name))
-                end = max(member.offset_data + -(-member.size // 512) * 512 for member in members.values())
-        return FileShard(shard.files, tuple(map(_column, names)), rows, sizes, [*offsets, end])
+                sizes[-1] += len(sample.key) + sum(size + 16 for name, size in sample.sizes.items() if self.options.wants(name))
+                end = sample.end
+        columns = tuple(_column(name, integers[name], others[name]) for name in names)
+        return FileShard(shard.files, columns, rows, sizes, [*offsets, end])
+
+    def _open(self, file: DataFile) -> Any:
+        source = self.open(file, 4 * BLOCK_BYTES)
+        return _Unpacking(source, codec) if (codec := codec_of(file)) else source
+
+    def common(self, first: FileColumn, second: FileColumn) -> FileColumn:
+        """Return a column of texts, since one shard has names where another has integers."""
+        return FileColumn(first.name, "text")
 
     def with_gaps(self, column: FileColumn) -> FileColumn | None:
         """Return the column, unless it has numbers, which cannot be missing."""
         return None if column.kind == "numbers" else column
 
-    def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
+    def read_parts(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> Iterator[dict[str, Any]]:
         """See FileFormat."""
         (file,) = shard.files
-        content = self.unpacked(file) if codec_of(file) else self.storage.read(file, *shard.layout[block : block + 2])
-        values: dict[str, list[Any]] = {column.name: [] for column in columns}
-        for key, members in _samples(io.BytesIO(content), is_whole=False):
-            for column in columns:
-                member = members.get(column.name)
-                if member is None and column.kind == "numbers":
-                    raise ValueError(f"expected a file {key}.{column.name}")
-                cell = None if member is None else _cell(column, content[member.offset_data : member.offset_data + member.size])
-                values[column.name].append(key if column.name == KEY else cell)
-        return values
+        names = {column.name for column in columns}
+        source = self._open(file) if codec_of(file) else io.BytesIO(self.storage.read(file, *shard.layout[block : block + 2]))
+        part: list[TarSample] = []
+        with source:
+            for sample in _samples(source, names.__contains__, is_whole=False):
+                if part and part[-1].end - part[0].end >= BLOCK_BYTES:
+                    yield _values(columns, part)
+                    part = []
+                part.append(sample)
+        yield _values(columns, part)
 
 
-def _samples(source: Any, is_whole: bool) -> Iterator[tuple[str, dict[str, tarfile.TarInfo]]]:
-    """Yield each sample's key, and its members by extension. is_whole: whether the source has the archive's end."""
-    key, members = "", dict[str, tarfile.TarInfo]()
+class _Unpacking(io.RawIOBase):
+    """A compressed file's content for tarfile, which seeks forward, and back only into the latest header."""
+
+    def __init__(self, source: Any, codec: str):
+        self._stream = pa.CompressedInputStream(source, codec)
+        self._held = bytearray()
+        self._start = 0
+        self._position = 0
+
+    def read(self, size: int = -1) -> bytes:
+        while self._start + len(self._held) < self._position + size and (piece := self._stream.read(BLOCK_BYTES)):
+            passed = min(len(self._held), max(0, self._position - self._start - tarfile.RECORDSIZE))
+            del self._held[:passed]
+            self._start += passed
+            self._held += piece
+        start = self._position - self._start
+        content = bytes(memoryview(self._held)[start : start + size])
+        self._position += len(content)
+        return content
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset if whence == io.SEEK_SET else self._position + offset
+        return self._position
+
+    def close(self) -> None:
+        self._stream.close()
+
+
+def _samples(source: Any, reads: Callable[[str], bool], is_whole: bool) -> Iterator[TarSample]:
+    """Yield the samples. reads: whether to read an extension's content; is_whole: whether the source has the archive's end."""
+    key = ""
+    contents: dict[str, Any] = {}
+    sizes: dict[str, int] = {}
+    end = 0
     with tarfile.open(fileobj=source, mode="r:") as archive:
         while (member := archive.next()) is not None:
             archive.members.clear()  # type: ignore[attr-defined]  # it would keep every header
             match = _NAME.fullmatch(member.name)
             if member.isdir() or match is None or member.name.startswith("__MACOSX"):
                 continue
+            if match[1] != key and sizes:
+                yield TarSample(key, contents, sizes, end)
+                contents = {}
+                sizes = {}
+            key = match[1]
+            name = match[2].lower()
             if not member.isreg() or member.issparse():
-                raise ValueError(f"expected a plain file at {member.name}, got a link or a sparse file")
-            if match[1] != key and members:
-                yield key, members
-                members = {}
-            if match[2].lower() in members:
-                raise ValueError(f"expected each file once, got {member.name} twice")
-            key, members[match[2].lower()] = match[1], member
-        source.seek(archive.offset)  # tarfile takes a damaged header for the end
-        if (rest := source.read(1024)).strip(b"\0") or (is_whole and len(rest) < 512):
+                contents[name] = BrokenCell(f"expected a plain file at {member.name}, got a link or a sparse file")
+            elif name in sizes:
+                contents[name] = BrokenCell(f"expected each file once, got {member.name} twice")
+            elif reads(name):
+                contents[name] = source.read(member.size)
+            sizes[name] = member.size
+            end = archive.offset
+        source.seek(archive.offset)  # tarfile takes a damaged header for the end, and so the end of the first of two archives
+        if (rest := source.read(_MAX_PADDING)).count(0) < len(rest) or (is_whole and len(rest) < 512):
             raise ValueError(f"expected a header or the archive's end at byte {archive.offset:,}; the file is cut or damaged")
-    if members:
-        yield key, members
+    if sizes:
+        yield TarSample(key, contents, sizes, end)
 
 
 def _suffix(name: str) -> str:
     return f".{name.rpartition('.')[2]}"
 
 
-def _column(name: str) -> FileColumn:
+def _column(name: str, integers: int, others: int) -> FileColumn:
+    """Return the column of an extension. integers, others: how many of its members hold an integer, and how many do not."""
     suffix = _suffix(name)
-    if suffix in _WHOLE_NUMBERS:
-        return FileColumn(name, "numbers", np.dtype(np.int64))
+    if suffix in _INTEGERS:
+        has_names = others > (0 if suffix == ".class" else integers)  # a few others among integers are broken samples
+        return FileColumn(name, "text") if has_names else FileColumn(name, "numbers", np.dtype(np.int64))
     if suffix in media.IMAGE_SUFFIXES + media.SOUND_SUFFIXES:
         return FileColumn(name, "image" if suffix in media.IMAGE_SUFFIXES else "sound")
     is_text = name == KEY or suffix in (".txt", ".text", ".transcript")
     return FileColumn(name, "text" if is_text else "object" if suffix in _OBJECTS else "bytes")
 
 
-def _cell(column: FileColumn, content: bytes) -> Any:
+def _values(columns: Sequence[FileColumn], samples: list[TarSample]) -> dict[str, Any]:
+    keys = {KEY: [sample.key for sample in samples]}
+    return keys | {column.name: [_cell(column, sample) for sample in samples] for column in columns if column.name != KEY}
+
+
+def _cell(column: FileColumn, sample: TarSample) -> Any:
+    content = sample.contents.get(column.name)
+    if content is None:
+        return BrokenCell(f"expected a file {sample.key}.{column.name}") if column.kind == "numbers" else None
     if column.kind == "object":
-        return _OBJECTS[_suffix(column.name)](content)
-    return int(content) if column.kind == "numbers" else content.decode() if column.kind == "text" else content
+        return decoded(_OBJECTS[_suffix(column.name)], content)
+    if column.kind == "numbers":
+        return decoded(int, content)
+    return decoded(bytes.decode, content) if column.kind == "text" else content
