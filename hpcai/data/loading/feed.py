@@ -84,6 +84,7 @@ class Feed:
         self.ranks = ranks
         self.memory = memory
         self.lent = lent
+        self._has_media = any(column.kind in forms.MEDIA for column in index.columns)
         self._imbalance = int(index.sizes.max()) if ranks.size > 1 else 0
         self._working_bytes = max(0, reading.working_bytes(index) - reading.FIXED_WORKING_BYTES)
         self.caches = cache and index.size / ranks.size + self._imbalance <= CACHE_SHARE * (memory - lent)
@@ -128,7 +129,7 @@ class Feed:
         """Return the bytes that a rank reads ahead of windows of which it holds `load` bytes."""
         wanted = max(load, 4 * ORDERED_BYTES, 4 * int(self.index.sizes.mean()))
         left = int((self._room - load) / ALLOCATOR_FACTOR) - load
-        if any(column.kind in forms.MEDIA for column in self.index.columns):
+        if self._has_media:
             left -= self._room // 4  # for the batches that are decoded ahead
         return min(wanted, self._room // 4, max(left, self._room // 16), self.index.size)
 
@@ -257,6 +258,8 @@ class Feed:
         with closing(store), closing(reader), suppress(StoreFull):
             for _ in windows:
                 self.broken.update(store.fill(reader))
+                if self._has_media and self._room < WINDOW_BYTES:
+                    release_freed_memory()  # decoding uses another allocator than reading
                 yield store
 
     def _passes(self, window: OrderWindow, seed: int, start: int, stop: int) -> Iterator[_HeldSpan]:

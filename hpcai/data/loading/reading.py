@@ -174,12 +174,8 @@ def working_bytes(index: SourceIndex) -> int:
 def _threads(index: SourceIndex) -> int:
     """Return the number of threads that a quarter of a rank's memory allows to read ahead; it may be 0."""
     budget = max(FIXED_WORKING_BYTES, index.format.options.block_limit // 2)
-    affordable = budget // working_bytes(index)
-    if index.shards[0].files[0].is_remote:
-        return min(affordable, REMOTE_THREADS)
-    if budget == FIXED_WORKING_BYTES and any(column.kind in forms.MEDIA for column in index.columns):
-        return min(affordable, 1)  # allocators keep about 20 MB for each thread, and those that decode matter more
-    return min(affordable, LOCAL_THREADS)
+    wanted = REMOTE_THREADS if index.shards[0].files[0].is_remote else LOCAL_THREADS
+    return min(wanted, budget // working_bytes(index))
 
 
 def _tasks(rows: Array, sizes: Array, scale: float, blocks: Array, ranks: Array, loads: Array) -> Array:
