@@ -330,10 +330,12 @@ def apply_scales(x: Array, encoding: Mapping[str, Any]) -> Array:
     """Return rows of numbers, (n, features), as `standardized` gave them to the model; unchanged if it did not."""
     if "scales" not in encoding:
         return x
-    scale, z = scale_of(encoding["scales"]), np.empty((len(x), len(encoding["scales"])), np.float32)
+    scale = scale_of(encoding["scales"])
+    z = np.empty((len(x), len(encoding["scales"])), np.float32)
+    dtype = np.float64 if "input_columns" in encoding else np.float32  # training keeps arrays, but not files, as f32
     with np.errstate(over="ignore"):
         for rows in column_groups(z.shape[1], len(z)):
-            z[rows] = scale.apply(x[rows].reshape(-1, z.shape[1]).astype(np.float32))
+            z[rows] = scale.apply(x[rows].reshape(-1, z.shape[1]).astype(dtype))
     return z
 
 

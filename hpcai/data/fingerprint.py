@@ -16,6 +16,9 @@ from hpcai.ops import foreign
 Contents = dict[str, Any]
 """Counts and digests by name, as JSON."""
 
+FILE_CHECKSUMS = "contents of files"
+"""The entry with the checksums of files that the ranks read together. Checkpoints of released versions lack it."""
+
 
 def contents(dataset: Dataset) -> Contents:
     """Return the fingerprint of the data that training sees. The files do not matter: they may be moved, renamed or compressed.
@@ -95,6 +98,8 @@ def as_checkpoint_read(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
 def changed(then: Contents, now: Contents) -> str:
     """Return in words how a fingerprint differs from an earlier one; empty if they are equal."""
     names = [name for name in now | then if then.get(name) != now.get(name)]
+    if FILE_CHECKSUMS in names and FILE_CHECKSUMS not in then:
+        names.remove(FILE_CHECKSUMS)
     counts = [
         f"{_format_count(then.get(name))} {name} (now {_format_count(now[name])})" for name in names if _is_count(now.get(name))
     ]

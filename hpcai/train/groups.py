@@ -23,11 +23,8 @@ from hpcai.train.options.own_name import OwnObject
 
 
 class LoaderSettings(NamedTuple):
-    """For the loaders through which ranks read files together. label: the column of the targets."""
+    """For files that the ranks read together."""
 
-    label: str | None
-    batch: int
-    seed: int
     dtype: type[np.floating]
     memory: str | None
     skip_broken: bool

@@ -314,17 +314,3 @@ def _expanded(place: str) -> list[str]:
     if not 0 < numbers.stop - numbers.start <= MAX_RANGE:
         raise UsageError(f"{place}: expected a range of 1 to {MAX_RANGE:,} rising numbers, got {match[0]}")
     return [f"{place[: match.start()]}{number:0{len(match[1])}}{place[match.end() :]}" for number in numbers]
-
-
-def list_files(places: Sequence[str], storage: Storage) -> list[DataFile]:
-    """Return the files of these places, for `loader.splits_of`."""
-    root, found = _find(places, storage)
-    files = [DataFile(entry.path, location(entry.path)[len(root) :], entry.size) for _, entries in found for entry in entries]
-    return [file for file in files if not _HIDDEN.search(f"/{file.name}")]
-
-
-def splits_in(files: list[DataFile]) -> list[str]:
-    """Return the splits of files that have training data and other splits, for `loader.splits_of`."""
-    by_folder = files[0].name.lower().endswith(folders.ImageFolder.suffixes + folders.SoundFolder.suffixes)
-    present = {file.split or OTHER for file in with_splits(files, by_folder)}
-    return [split for split in CHOICES if split in present] if "train" in present and len(present - {OTHER}) > 1 else []

@@ -168,12 +168,6 @@ def memory_limit(memory: int | str | None, ranks: LoaderRanks) -> int:
     return _bytes(memory) or max(MIN_MEMORY, ranks.memory_per_rank() // 2)
 
 
-def splits_of(source: Any, context: int | None = None) -> list[str]:
-    """Return the splits of a source that has training data and other data; else none. Raises: UsageError, DataError."""
-    found = listing.Listing(listing.places_of(source), ReadOptions(0, context=context), Storage())
-    return found.splits if "train" in found.splits and len(found.named_splits) > 1 else []
-
-
 def _ranks_of(comm: Any) -> LoaderRanks:
     if isinstance(comm, LoaderRanks):
         return comm

@@ -84,15 +84,20 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
     return [*broken.values()], ranges(firsts, firsts + np.array([part.samples for part in broken.values()], np.int64))
 
 
-def intact(feed: Feed, warnings: list[str]) -> Feed:
-    """Return a feed without the broken samples, if this one skips them. Add warnings about all that is left out. Collective."""
-    index = feed.index
+def intact_index(index: SourceIndex, ranks: LoaderRanks, warnings: list[str]) -> SourceIndex:
+    """Return the index without the broken samples, if it skips them. Add warnings about all that is left out. Collective."""
     warnings += index.left_out
     if not index.format.options.skip_broken:
-        return feed
-    broken, ids = find_broken(index, feed.ranks)
+        return index
+    broken, ids = find_broken(index, ranks)
     if broken or index.broken:
         warnings.append(describe_broken([*index.broken, *broken], index.samples))
-    strict = feed.ranks.share(lambda: index.without(ids)) if len(ids) else copy.copy(index)
+    strict = ranks.share(lambda: index.without(ids)) if len(ids) else copy.copy(index)
     strict.format = type(index.format)(index.format.storage, index.format.options._replace(skip_broken=False))
-    return feed.replace(strict, feed.ranks)
+    return strict
+
+
+def intact(feed: Feed, warnings: list[str]) -> Feed:
+    """Return a feed of `intact_index`. Collective."""
+    index = intact_index(feed.index, feed.ranks, warnings)
+    return feed if index is feed.index else feed.replace(index, feed.ranks)

@@ -88,9 +88,7 @@ def data(options: Options) -> groups.DataSettings:
         folder=options.data_dir,
         tokenizer=options.tokenizer,
         reading=_reading(options),
-        loader=groups.LoaderSettings(
-            options.label_column, options.batch, options.seed, dtype, options.data_memory, options.skip_broken
-        ),
+        loader=groups.LoaderSettings(dtype, options.data_memory, options.skip_broken),
         table_flags=tuple(table_flags),
         is_private=bool(options.private),
         for_own_model=is_own(options.model or ""),

@@ -6,22 +6,23 @@ import contextlib
 import functools
 import json
 import sys
-import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
-from hpcai.data import sources
+from hpcai.data import older, sources
 from hpcai.data.dataset import Dataset
+from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.text import BYTES, FILE, Tokens
-from hpcai.errors import CheckpointError, DataError, UsageError
+from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.groups import DataSettings
 from hpcai.train.options import own_name
 
 if TYPE_CHECKING:
+    from hpcai.data.loading.file_source import FileSource
     from hpcai.data.loading.loader import Loader
 
 
@@ -57,29 +58,26 @@ def dataset(settings: DataSettings, origins: Origins, comm: Communicator, tokens
 
     Raises: UsageError, DataError, on all ranks.
     """
-    loaders = loaders_in(settings.own and settings.own.value)
-    from hpcai.data.loading import training  # here, since other runs need none of its modules
+    from hpcai.data.loading import fitting, training  # here, since other runs need none of their modules
 
-    if loaders and any(loader.feed.ranks.size != comm.size for loader in loaders):
-        raise UsageError("expected loaders of the ranks that train; give fit and the loaders the same comm")
-    if loaders and settings.reading.ignore:
-        raise UsageError("ignore_columns: expected none with loaders; give each loader ignore=")
-    if loaders and loaders[0].feed.index.format.options.context:
-        raise UsageError("for token files give fit data='token-files:PATH', with tokenizer= and context=, in place of loaders")
+    loaders = loaders_in(settings.own and settings.own.value)
     tokenizer = functools.cache(tokens) if sources.form_of(settings.source) == "text" else None
     vocabulary = comm.on_root(lambda: _vocabulary(settings, origins.weights, tokenizer())) if tokenizer else 0
     resumed, parent = comm.on_root(lambda: (origins.readable_resumed_meta(), origins.readable_parent_meta()))
-    wishes = training.TrainingWishes(
+    warnings: list[str] = []
+    parts = _of_loaders(loaders, settings, comm, warnings) if loaders else _open(settings, comm, vocabulary, warnings)
+    resumed_window = (resumed.get("data") or {}).get(training.WINDOW)
+    if resumed_window and parts[0].window:
+        parts[0].window = resumed_window
+    options = fitting.FileOptions(
         name=own_name.short_name(settings.source),
         dtype=settings.loader.dtype,
-        label=settings.loader.label,
-        task=settings.reading.task,
-        keeps_integers=settings.for_own_model,
-        tokens=tokenizer,
-        window=(resumed.get("data") or {}).get(training.WINDOW),
-        inputs=((resumed or parent).get("encoding") or {}).get(training.INPUTS, ()),
+        reading=settings.reading._replace(like=older.encoding_of(resumed or parent)),
+        for_own_model=settings.for_own_model,
+        numbers_only=bool(loaders),
     )
-    return training.dataset_of(loaders or _open(settings, comm, vocabulary), wishes)
+    result = training.dataset_of(parts, options, tokenizer)
+    return result._replace(warnings=(*warnings, *result.warnings))
 
 
 def _vocabulary(settings: DataSettings, weights: str | None, tokens: Tokens) -> int:
@@ -107,26 +105,48 @@ def _require_one_tokenizer(settings: DataSettings, weights: str | None) -> None:
         )
 
 
-def _open(settings: DataSettings, comm: Communicator, vocabulary: int) -> list[Loader]:
-    """Return the loaders for training, testing and maybe validation of --data KIND:PATH. Collective.
+def _open(settings: DataSettings, comm: Communicator, vocabulary: int, warnings: list[str]) -> list[FileSource]:
+    """Return the sources for training, testing and maybe validation of --data KIND:PATH, within one limit on memory. Collective.
 
-    vocabulary: for token files, the size of the tokenizer; else 0.
+    vocabulary: for token files, the size of the tokenizer; else 0. warnings: gets those about files that are left out.
     """
-    from hpcai.data.loading.loader import loader, splits_of
+    from hpcai.data.loading import encoders, feed, file_source, held_out, index, listing, loader, media, survey
+    from hpcai.data.loading.formats.format import ReadOptions
+    from hpcai.data.loading.storage import Storage
 
-    place = sources.place_of(settings.source, settings.folder)
-    context = settings.reading.context if vocabulary else None
-    splits = comm.on_root(lambda: splits_of(place, context))
-    if not splits:
-        raise DataError(
-            f"{place}: expected files or folders named train and test, but at least one is missing; "
-            f"python -m hpcai.data shard {place} FOLDER --test 0.1 makes them"
-        )
-    keywords: dict[str, Any] = {"memory": settings.loader.memory, "skip_broken": settings.loader.skip_broken, "context": context}
-    keywords["ignore"] = settings.reading.ignore
+    ranks = CommunicatorRanks(comm)
+    limit = loader.memory_limit(settings.loader.memory, ranks)
+    reading = ReadOptions(limit // 2, skip_broken=settings.loader.skip_broken, ignore=tuple(settings.reading.ignore))
     if vocabulary:
-        keywords["token_dtype"] = "uint16" if vocabulary <= 1 << 16 else "uint32"
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "skipped ")  # the run prints the data set's warnings
-        chosen = [split for split in ("train", "test", "validation") if split in splits]
-        return [loader(place, settings.loader.batch, comm, settings.loader.seed, split=split, **keywords) for split in chosen]
+        reading = reading._replace(context=settings.reading.context, token_dtype=encoders.token_dtype(vocabulary))
+    places = listing.places_of(sources.place_of(settings.source, settings.folder))
+    indexes = index.build_splits(places, reading, Storage(), ranks, held_out.training_splits)
+    ranks.on_all(lambda: media.require_for([column for split in indexes.values() for column in split.columns]))
+    indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
+    divided = ranks.share(lambda: held_out.divide(indexes, settings.reading.validation))
+    train, *others = feed.feeds_within(divided, ranks, limit)
+    return [file_source.FileSource(train, window=train.default_window()), *map(file_source.FileSource, others)]
+
+
+def _of_loaders(loaders: Sequence[Loader], settings: DataSettings, comm: Communicator, warnings: list[str]) -> list[FileSource]:
+    """Return the sources of a user's loaders. As `_open`."""
+    from hpcai.data.loading import feed, held_out, splits, survey
+    from hpcai.data.loading.file_source import FileSource
+
+    if any(loader.feed.ranks.size != comm.size for loader in loaders):
+        raise UsageError("expected loaders of the ranks that train; give fit and the loaders the same comm")
+    if settings.reading.ignore:
+        raise UsageError("ignore_columns: expected none with loaders; give each loader ignore=")
+    if loaders[0].feed.index.format.options.context:
+        raise UsageError("for token files give fit data='token-files:PATH', with tokenizer= and context=, in place of loaders")
+    parts = [FileSource(survey.intact(one.feed, warnings), one.decoder.steps, one.workers, one.window) for one in loaders]
+    if settings.reading.validation is None:
+        return parts
+    train = parts[0]
+    ranks = train.feed.ranks
+    indexes = dict(zip(splits.NAMED, (part.feed.index for part in parts), strict=False))
+    kept, _, held = ranks.share(lambda: held_out.divide(indexes, settings.reading.validation))
+    train.feed.release()
+    kept_feed, held_feed = feed.feeds_within([kept, held], ranks, train.feed.memory, train.feed.caches)
+    window = min(train.window, kept.samples)
+    return [FileSource(kept_feed, train.steps, loaders[0].workers, window), parts[1], FileSource(held_feed, train.steps)]

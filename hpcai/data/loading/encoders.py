@@ -1,0 +1,217 @@
+"""Turns a batch of columns into a model's inputs and targets, as its spec says. Training and predictions share this."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from hpcai.core import log
+from hpcai.core.text import counted, name_list, short_repr
+from hpcai.core.xp import Array
+from hpcai.data import arrays
+from hpcai.data.dataset import unseen_warnings
+from hpcai.data.loading.batches import SAMPLE_RATE
+from hpcai.data.loading.formats.npy import TOKENS
+from hpcai.data.preprocessing import encoded, outputs_of
+from hpcai.data.spec import DataSpec, class_positions, match_columns
+from hpcai.errors import DataError, UsageError
+
+Columns = Mapping[str, Array]
+"""A batch as a loader gives it."""
+
+ADDED_COLUMNS = (SAMPLE_RATE, "file", "__key__", *(f"__index_level_{level}__" for level in range(8)))
+"""The columns that formats and pandas add. They are no inputs."""
+
+
+def input_columns(batch: Columns, label: str | None, where: str) -> list[str]:
+    """Return the only column of arrays, or else all columns of single numbers. Raises: UsageError if there are several arrays."""
+    others = {name: cells for name, cells in batch.items() if name not in (label, *ADDED_COLUMNS)}
+    of_arrays = [name for name, cells in others.items() if isinstance(cells[0], np.ndarray)]
+    if len(of_arrays) > 1:
+        raise UsageError(
+            f"{where}: expected one column of arrays or columns of numbers beside the label, got arrays in "
+            f"{name_list(of_arrays)}; leave the others out with --ignore-columns"
+        )
+    return of_arrays or [name for name, cells in others.items() if cells.dtype.kind in "buif"]
+
+
+def _column(batch: Columns, name: str) -> Array:
+    return batch[name] if name in batch else batch[match_columns([name], [*batch], "the sample")[0]]
+
+
+def stacked(batch: Columns, names: Sequence[str]) -> Array:
+    """Return the input columns of at least one sample as one array. Raises: DataError unless they are numbers of one shape."""
+    columns = [_column(batch, name) for name in names]
+    for name, cells in zip(names, columns, strict=True):
+        if cells.dtype.kind in "buif":
+            continue
+        if cells.dtype == object and isinstance(cells[0], np.ndarray):
+            shapes = dict.fromkeys(str(getattr(cell, "shape", "no array")) for cell in cells)
+            raise DataError(
+                f"column {name!r}: expected samples of one shape, got {name_list([*shapes])}; give hpcai.fit loaders with a "
+                "transform such as resize or fixed_length"
+            )
+        if cells.dtype != object:
+            raise DataError(f"column {name!r}: expected real numbers, got {cells.dtype}")
+        for cell in cells:
+            if not isinstance(cell, (int, float, np.number, np.bool_)):
+                raise DataError(f"column {name!r}: expected numbers, got {short_repr(cell)}")
+    if columns[0].ndim > 1:
+        return columns[0]
+    return np.stack(columns, 1, dtype=np.float64, casting="unsafe")
+
+
+class ArrayInputs:
+    """The inputs of a model that takes a column of arrays, or columns of numbers by position.
+
+    Args:
+        spec: has the shape and the scales.
+        names: the columns.
+        first: the dtype of the first training samples. Bytes are scaled, so all samples must be bytes or none.
+        dtype: of the result.
+    """
+
+    def __init__(self, spec: DataSpec, names: Sequence[str], first: np.dtype[Any], dtype: Any):
+        self.spec = spec
+        self.names = names
+        self.first = first
+        self.dtype = dtype
+
+    def __call__(self, batch: Columns) -> Array:
+        """Return x. Raises: DataError."""
+        spec = self.spec
+        if not len(next(iter(batch.values()))):
+            return np.zeros((0, *spec.shape), self.dtype)
+        x = stacked(batch, self.names)
+        if x.shape[1:] != spec.shape or (x.dtype == np.uint8) != (self.first == np.uint8):
+            raise DataError(
+                f"column {self.names[0]!r}: expected samples like the first, {self.first} of shape {spec.shape}, "
+                f"got {x.dtype} of shape {x.shape[1:]}"
+            )
+        if not np.isfinite(x).all():
+            raise DataError(f"expected finite numbers in {name_list(self.names)}, got NaN or infinity")
+        x = arrays.apply_scales(x, spec.encoding).astype(self.dtype, order="C", copy=spec.scale != 1)
+        if spec.scale != 1:
+            x *= spec.scale
+            x += spec.shift
+        return x
+
+
+class TableInputs:
+    """The inputs of a model whose columns have names: scaled numbers, dates and one-hot categories, as for a table in memory.
+
+    Attributes:
+        unseen: by column, some of the values that have no feature.
+        warns: whether to print a warning for the first such value of each column.
+    """
+
+    def __init__(self, spec: DataSpec, warns: bool = False):
+        self.spec = spec
+        self.warns = warns
+        self.unseen: dict[str, list[str]] = {}
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return TableInputs, (self.spec,)
+
+    @functools.cached_property
+    def encode(self) -> Callable[[Columns], tuple[Array, dict[str, list[str]]]]:
+        """The function that returns the features of a batch, and its unseen values."""
+        from hpcai.data.table.apply import feature_encoder  # here, since it imports Arrow
+
+        return feature_encoder(self.spec.table_encoding() or {})
+
+    def __call__(self, batch: Columns) -> Array:
+        """Return x. Raises: DataError."""
+        x, unseen = self.encode(batch)
+        new = {name: values for name, values in unseen.items() if name not in self.unseen}
+        self.unseen |= new
+        if self.warns:
+            for warning in unseen_warnings(new):
+                log.warn(warning)
+        return x
+
+
+def flat_labels(cells: Array) -> Array:
+    """Return labels of shape (n, 1) as (n,)."""
+    return cells[:, 0] if cells.shape[1:] == (1,) else cells
+
+
+class ClassTargets:
+    """The class numbers of a label's column.
+
+    Args:
+        name: of the column.
+        classes: the model's, in the order of its outputs.
+        stated: the names that the files give to the column's numbers, if they do.
+    """
+
+    def __init__(self, name: str, classes: Sequence[Any], stated: Sequence[str] = ()):
+        self.name = name
+        self.classes = classes
+        self._is_stated = bool(stated)
+        self._numbers: dict[Any, int] = {value: number for number, value in enumerate(classes)}
+        if stated:
+            self._numbers = {value: number for value, number in enumerate(class_positions(stated, classes)) if number >= 0}
+        self._stated = dict(enumerate(stated))
+
+    def __call__(self, batch: Columns) -> Array:
+        """Return the targets, (n,) i64. Raises: DataError for a label that is none of the classes."""
+        cells = flat_labels(_column(batch, self.name))
+        if len(cells) and (cells.ndim > 1 or isinstance(cells[0], (np.ndarray, list, dict))):
+            raise DataError(f"column {self.name!r}: expected one class for each sample, got {short_repr(cells[0])}")
+        labels = cells.tolist()
+        if unknown := [label for label in dict.fromkeys(labels) if label not in self._numbers]:
+            self._learn_spellings(unknown)
+        return np.array([self._numbers[label] for label in labels], np.int64)
+
+    def _learn_spellings(self, labels: list[Any]) -> None:
+        for label in labels:
+            is_missing = label is None or label != label
+            [number] = [-1] if self._is_stated or is_missing else class_positions([label], self.classes)
+            if number < 0:
+                known = name_list([str(name) for name in self.classes])
+                actual = short_repr(self._stated.get(label, label))
+                raise DataError(f"column {self.name!r}: expected one of the classes {known}, got {actual}")
+            self._numbers[label] = number
+
+
+class NumberTargets:
+    """The regression targets of a label's column, in the unit of a spec."""
+
+    def __init__(self, name: str, spec: DataSpec):
+        self.name = name
+        self.label = spec.label
+        self.outputs = outputs_of(spec.encoding)
+
+    def __call__(self, batch: Columns) -> Array:
+        """Return the targets, (n, outputs) f64. Raises: DataError unless they are as many finite numbers."""
+        cells = _column(batch, self.name)
+        if not len(cells):
+            return np.zeros((0, self.outputs))
+        values = stacked({self.name: cells}, [self.name]).reshape(len(cells), -1)
+        if values.shape[1] != self.outputs or not np.isfinite(values).all():
+            expected = counted(self.outputs, "finite number")
+            raise DataError(f"column {self.name!r}: expected {expected} for each sample, got {short_repr(cells[0])}")
+        return encoded(values, self.label) if self.label else values.astype(np.float64)
+
+
+def token_windows(name: str, vocabulary: int, batch: Columns) -> tuple[Array, Array]:
+    """Return the tokens that a model sees, and those that follow them. Raises: DataError for a token beyond the vocabulary."""
+    windows = batch[TOKENS].astype(np.int64)
+    if windows.size and not 0 <= windows.min() <= windows.max() < vocabulary:
+        wrong = windows.min() if windows.min() < 0 else windows.max()
+        raise DataError(f"{name}: expected tokens from 0 to below the tokenizer's {vocabulary:,}, got {wrong:,}")
+    return np.ascontiguousarray(windows[:, :-1]), np.ascontiguousarray(windows[:, 1:])
+
+
+def token_dtype(vocabulary: int) -> str:
+    """Return the type of the tokens in files without a header."""
+    return "uint16" if vocabulary <= 1 << 16 else "uint32"
+
+
+def sample_of(inputs: Callable[[Columns], Array], targets: Callable[[Columns], Array], batch: Columns) -> tuple[Array, Array]:
+    """Return x and the targets. With its first two arguments it is a FileSource's `convert`, which pickle can store."""
+    return inputs(batch), targets(batch)

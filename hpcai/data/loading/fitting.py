@@ -1,0 +1,432 @@
+"""Finds the spec of training files: their inputs with scales and categories, and their label with its classes or its unit."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core.text import counted, name_list
+from hpcai.core.xp import Array
+from hpcai.data import arrays
+from hpcai.data.loading import columns as forms
+from hpcai.data.loading.columns import FileColumn, Rows
+from hpcai.data.loading.encoders import ADDED_COLUMNS, flat_labels, input_columns, stacked
+from hpcai.data.loading.feed import Share
+from hpcai.data.loading.file_source import FileSource
+from hpcai.data.loading.index import SourceIndex
+from hpcai.data.loading.survey import DECODED_AT_ONCE, survey
+from hpcai.data.options import DataOptions
+from hpcai.data.preprocessing import MAX_ENCODED_COLUMNS, MAX_REQUESTED_CLASSES, are_classes, make_targets
+from hpcai.data.spec import DataSpec, choose_label, classes_like, column_positions, has_other_target, scale_fields
+from hpcai.errors import DataError, UsageError
+from hpcai.ops import random
+
+PROBED = 64
+"""The number of samples from which the columns' shapes are judged."""
+
+MIN_FITTED_ROWS = 256
+MAX_FITTED_ROWS = 100_000
+MAX_FITTED_CELLS = 1 << 21
+"""Scales and categories are fitted on all training rows up to these limits, and else on as many random ones."""
+
+FITTED_BYTES = 64 << 20
+MIN_FITTED_BLOCKS = 8
+MAX_FITTED_BLOCKS = 512
+"""The random rows come from blocks of about these bytes together."""
+
+FITTING_STREAM = 2**63 + 2
+"""The random stream that draws those rows."""
+
+LARGE = 100.0
+"""Inputs beyond this get a warning unless they are standardized."""
+
+BYTE_SCALE = 2 / 255
+BYTE_SHIFT = -1.0
+
+INPUTS = "input_columns"
+"""The field of an encoding with the columns of numbers that the model takes."""
+
+MAX_CLASSES = MAX_REQUESTED_CLASSES
+
+_TOO_MANY = Ellipsis
+"""Stands for more than MAX_CLASSES values in a set. No column has it, and it keeps its identity in a pickle."""
+
+
+class FileOptions(NamedTuple):
+    """What decides how the columns of files become samples.
+
+    Attributes:
+        name: of the data set.
+        dtype: of the model's inputs.
+        reading: the options on columns and labels, and the earlier model.
+        for_own_model: whether a user's model gets the samples. Only bytes are then scaled.
+        numbers_only: whether texts and dates are inputs only if the options or the earlier model ask for them.
+    """
+
+    name: str
+    dtype: Any
+    reading: DataOptions = DataOptions()
+    for_own_model: bool = False
+    numbers_only: bool = False
+
+    @property
+    def model(self) -> DataSpec:
+        """The spec of the earlier model; without a shape if there is none."""
+        return DataSpec.parse(self.reading.like or {})
+
+    @property
+    def names_table(self) -> bool:
+        """Whether an option is given that only a table can obey."""
+        reading = self.reading
+        return bool(reading.categorical or reading.columns or reading.impute or reading.missing or reading.decimal)
+
+
+class FittedInputs(NamedTuple):
+    """The inputs of a model.
+
+    Attributes:
+        names: their columns.
+        encoding: the fields of an encoding that describe them.
+        first: the dtype of the first samples; None for a table.
+    """
+
+    names: list[str]
+    shape: tuple[int, ...]
+    encoding: dict[str, Any]
+    first: np.dtype[Any] | None = None
+    scale: float = 1.0
+    shift: float = 0.0
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class FittedLabel(NamedTuple):
+    """The label of a model.
+
+    Attributes:
+        outputs: the number of regression targets; 0 for classes.
+        encoding: of one regression target; for classes see `with_classes`.
+        is_transformed: whether the transforms make or change the label, so that the files do not tell its classes.
+    """
+
+    name: str
+    outputs: int
+    encoding: dict[str, Any] | None
+    is_transformed: bool = False
+    notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class TrainingRows:
+    """Some training samples by column, read by one rank. They depend neither on the ranks nor on their memory."""
+
+    def __init__(self, source: FileSource):
+        self.source = source
+        self.first = source.values(np.arange(min(PROBED, len(source))))
+
+    @functools.cached_property
+    def ids(self) -> Array:
+        """The sorted numbers of the samples on which scales and categories are fitted."""
+        cells = sum(np.size(column[0]) for column in self.first.values())
+        index = self.source.feed.index
+        count = min(MAX_FITTED_ROWS, MAX_FITTED_CELLS // cells, FITTED_BYTES // 4 * index.samples // index.size)
+        return _random_samples(index, max(MIN_FITTED_ROWS, count))
+
+    @functools.cached_property
+    def drawn(self) -> dict[str, Array]:
+        """The samples of `ids`."""
+        return self.source.values(self.ids)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all training samples are drawn."""
+        return len(self.ids) == len(self.source)
+
+    def stacked(self, names: Sequence[str]) -> Array:
+        """Return some columns of the drawn samples as one array. Raises: DataError, which names the sample."""
+
+        def finite(batch: dict[str, Array]) -> Array:
+            values = stacked(batch, names)
+            if not np.isfinite(values).all():
+                raise DataError(f"expected finite numbers in {name_list(names)}, got NaN or infinity")
+            return values
+
+        return self.source.encoded(finite, self.drawn, self.ids)
+
+
+def _random_samples(index: SourceIndex, count: int) -> Array:
+    """Return the sorted numbers of at most `count` samples of a few random blocks, or all if there are no more."""
+    if index.samples <= count:
+        return np.arange(index.samples)
+    rng = random.generator(0, FITTING_STREAM)
+    blocks = rng.permutation(len(index.rows))[:MAX_FITTED_BLOCKS]
+    affordable = int(np.searchsorted(np.cumsum(index.sizes[blocks]), FITTED_BYTES))
+    part = index.of_blocks(np.sort(blocks[: max(affordable, MIN_FITTED_BLOCKS)]))
+    chosen = np.sort(rng.choice(part.samples, min(count, part.samples), replace=False))
+    block_of = np.searchsorted(part.starts, chosen, "right") - 1
+    return index.starts[np.sort(blocks[: len(part.rows)])][block_of] + chosen - part.starts[block_of]
+
+
+def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
+    """Return the label: that of the options, else of the earlier model, else by its name. Raises: UsageError, DataError."""
+    model = options.model
+    columns = [*rows.first]
+    asked = options.reading.label
+    if not asked and model.target and column_positions([model.target], columns) != [-1]:
+        asked = model.target
+    name, notes = choose_label(columns, asked if asked is None or isinstance(asked, str) else ",".join(asked), options.name)
+    cells = rows.first[name]
+    if not _is_regression(cells, name, options):
+        if flat_labels(cells).ndim > 1 or cells.dtype.kind not in "buifOU":
+            raise DataError(f"column {name!r}: expected one class for each sample, got {cells.dtype} of shape {cells.shape[1:]}")
+        encoding = {"name": name, "kind": "classes"} | ({"boolean": True} if cells.dtype == bool else {})
+        return FittedLabel(name, 0, encoding, _is_transformed(rows, name), notes)
+
+    if cells.ndim > 2 or cells.dtype.kind not in "buif":
+        raise DataError(f"column {name!r}: expected numbers to predict, got {cells.dtype} of shape {cells.shape[1:]}")
+    if cells[0].size > 1:
+        return FittedLabel(name, cells[0].size, None, notes=notes)
+    encoding = {"name": name, "kind": "number"}
+    is_same_target = not has_other_target(model, DataSpec.parse({"label": encoding}))
+    if options.for_own_model and not model.label:
+        return FittedLabel(name, 1, encoding | scale_fields({}), notes=notes)
+    if model.shape and not model.classes and is_same_target:
+        return FittedLabel(name, 1, encoding | scale_fields(model.label), notes=notes)
+    values = rows.stacked([name]).reshape(-1)
+    targets = make_targets(values, values[:1], "regression")
+    warnings = targets.warnings if rows.is_complete else ()
+    if not options.reading.task and are_classes(np.unique(values), len(values)):
+        warnings += (f"column {name!r} has floats, so this is a regression; --task classification takes its values as classes",)
+    return FittedLabel(name, 1, encoding | targets.encoding, notes=notes, warnings=warnings)
+
+
+def _is_regression(cells: Array, name: str, options: FileOptions) -> bool:
+    """Return the task: that of the options, else of the earlier model if the label is the same, else by the label's type."""
+    if options.reading.task:
+        return options.reading.task == "regression"
+    model = options.model
+    is_same_target = model.shape and not has_other_target(model, DataSpec.parse({"label": {"name": name}}))
+    if is_same_target and cells.dtype.kind in "uif":
+        has_fractions = cells.dtype.kind == "f" and bool((cells % 1).any())
+        return has_fractions if model.classes else cells.dtype.kind == "f" or model.target == name
+    return cells.dtype.kind == "f"
+
+
+def _is_transformed(rows: TrainingRows, name: str) -> bool:
+    """Return whether the transforms make the label, or change it in one of the drawn samples."""
+    source = rows.source
+    column = _stored_column(source.feed.index, name)
+    if not source.plain.steps or column is None:
+        return bool(source.plain.steps)
+    stored = forms.cells_of(column, source.feed.peek(rows.ids)[name])
+    return not np.array_equal(flat_labels(stored), flat_labels(rows.drawn[name]))
+
+
+def _stored_column(index: SourceIndex, name: str) -> FileColumn | None:
+    [position] = column_positions([name], [column.name for column in index.columns])
+    return index.columns[position] if position >= 0 else None
+
+
+def stated_classes(index: SourceIndex, label: str) -> tuple[str, ...]:
+    """Return the names that the files give to the numbers of a label; none if they give no names."""
+    column = _stored_column(index, label)
+    return column.classes if column else ()
+
+
+def classes_in(source: FileSource, label: FittedLabel) -> list[Any]:
+    """Return the classes of a split. Collective. Unless the files state them, this reads the label of each sample."""
+    index = source.feed.index
+    if label.is_transformed:
+        work = functools.partial(_distinct_after_transforms, source, label.name)
+    else:
+        column = _stored_column(index, label.name)
+        if column is None:
+            raise DataError(f"{index.name}: expected a column {label.name!r}, as the training data have, got none")
+        if column.kind not in ("numbers", "nullable", "text", "list"):
+            raise UsageError(f"{index.name}: expected classes as numbers or texts in a column {label.name!r} of the files")
+        if column.classes:
+            return [*column.classes]
+        index = copy.copy(index)
+        index.columns = (column,)
+        work = functools.partial(_distinct_in_files, column)
+    [values] = survey(index, source.feed.ranks, lambda rows, ids, broken: work(rows, ids), _union, set[Any]())
+    expected = f"{index.name}: expected a class for each sample in column {label.name!r}"
+    if None in values:
+        raise DataError(f"{expected}, got a missing one")
+    if _TOO_MANY in values:
+        raise DataError(f"{expected}, got more than {MAX_CLASSES:,} classes; for numbers give --task regression")
+    if len({isinstance(value, str) for value in values}) > 1:
+        raise DataError(f"{expected}, got both names and numbers")
+    return [int(value) if isinstance(value, bool) else value for value in sorted(values)]
+
+
+def _distinct_in_files(column: FileColumn, rows: Rows, ids: Array) -> set[Any]:
+    return _distinct(column.name, forms.cells_of(column, rows[column.name]))
+
+
+def _distinct_after_transforms(source: FileSource, name: str, rows: Rows, ids: Array) -> set[Any]:
+    values: set[Any] = set()
+    step = DECODED_AT_ONCE if source.plain.media else len(ids)
+    for start in range(0, len(ids), step):
+        part = slice(start, start + step)
+        share = Share({key: cells[part] for key, cells in rows.items()}, ids[part], 0)
+        batch = source.plain.decode(share, 0, 0).values
+        if name not in batch:
+            raise DataError(f"{source.feed.index.name}: expected a column {name!r}, as the training data have, got none")
+        values |= _distinct(name, batch[name])
+    return values
+
+
+def _distinct(name: str, cells: Array) -> set[Any]:
+    """Return the different labels, with None for a missing one. Raises: DataError for cells that are no single values."""
+    cells = flat_labels(cells)
+    labels = (cells if cells.dtype == object else np.unique(cells)).tolist()
+    if cells.ndim > 1 or not all(label is None or np.isscalar(label) for label in labels):
+        raise DataError(f"column {name!r}: expected one class for each sample, got several values")
+    plain = (label.item() if isinstance(label, np.generic) else label for label in labels)
+    return {label if label == label else None for label in plain}
+
+
+def _union(first: set[Any], second: set[Any]) -> set[Any]:
+    """Return the values of both. Too many become _TOO_MANY, so that no rank collects all ranks' numbers; None stays."""
+    values = first | second
+    if _TOO_MANY in values or len(values) > MAX_CLASSES:
+        return {_TOO_MANY} | (values & {None})
+    return values
+
+
+def with_classes(label: FittedLabel, by_split: Sequence[list[Any]], samples: int, options: FileOptions) -> FittedLabel:
+    """Return the label with the classes of all splits: those for training first, or in the earlier model's order.
+
+    samples: the number of training samples. Raises: DataError.
+    """
+    classes = [*dict.fromkeys(name for split in by_split for name in split)]
+    are_names = {isinstance(name, str) for name in classes}
+    if len(are_names) > 1:
+        raise DataError(
+            f"column {label.name!r}: expected classes of one kind for training and testing, got names and numbers"
+        )
+    if not all({*by_split[0]} & {*split} for split in by_split):
+        raise DataError(
+            f"column {label.name!r}: expected the training data's classes in all splits, got a split with none of them; "
+            "for numbers give --task regression"
+        )
+    warnings = []
+    if unlearned := classes[len(by_split[0]) :]:
+        names = name_list([str(name) for name in unlearned])
+        warnings.append(f"only samples for testing have {names} as their label: no model can learn these classes")
+    is_guessed = not options.reading.task and not options.model.shape
+    if is_guessed and are_names == {False} and len(classes) > 2 and not _look_like_classes(classes, samples):
+        count = counted(len(classes), "different integer")
+        warnings.append(f"column {label.name!r} has {count}, which count as classes; --task regression takes them as numbers")
+    if options.model.classes:
+        classes = classes_like(options.model, classes)
+    return label._replace(encoding=(label.encoding or {}) | {"values": classes}, warnings=tuple(warnings))
+
+
+def _look_like_classes(values: list[Any], samples: int) -> bool:
+    counts_from_zero = min(values) == 0 and max(values) == len(values) - 1
+    return counts_from_zero or are_classes(np.array(sorted(values), np.float64), samples)
+
+
+def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedInputs:
+    """Return the inputs: a table's columns, or else a column of arrays. Raises: UsageError, DataError."""
+    model = options.model
+    others = [name for name in rows.first if name not in (label, *ADDED_COLUMNS)]
+    has_models_columns = bool(model.inputs) and min(column_positions(model.inputs, others)) >= 0
+    names = model.inputs if has_models_columns else input_columns(rows.first, label, options.name)
+    has_arrays = not has_models_columns and any(isinstance(rows.first[name][0], np.ndarray) for name in names)
+    if has_arrays and options.names_table:
+        raise UsageError(
+            f"{options.name}: options such as --columns and --impute are for tables, but the column {names[0]!r} has arrays; "
+            "leave them out"
+        )
+    if has_models_columns:
+        is_table = "columns" in model.encoding
+    else:
+        is_by_position = bool(model.shape) and not model.inputs
+        is_table = not has_arrays and not is_by_position and not options.for_own_model
+    if is_table or options.names_table:
+        as_numbers = options.numbers_only and not options.names_table and not has_models_columns
+        return _table_inputs(rows, names if as_numbers else others, others, options)
+    if not names:
+        raise _no_inputs(options)
+    inputs = _array_inputs(rows, names, has_arrays, options, follows_model=has_models_columns or not model.inputs or has_arrays)
+    return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
+
+
+def _no_inputs(options: FileOptions) -> UsageError:
+    return UsageError(f"{options.name}: expected one column of arrays or columns of numbers beside the label, got no numbers")
+
+
+def _unused_note(columns: Sequence[str], used: Sequence[str]) -> list[str]:
+    unused = [name for name, position in zip(columns, column_positions(columns, used), strict=True) if position < 0]
+    return [f"not used: {name_list(unused)}"] if unused else []
+
+
+def _array_inputs(
+    rows: TrainingRows, names: list[str], has_arrays: bool, options: FileOptions, follows_model: bool
+) -> FittedInputs:
+    """Return inputs that are a column of arrays or columns of numbers. They have the earlier model's scales, if there is one."""
+    x = rows.source.encoded(functools.partial(stacked, names=names), rows.first, np.arange(min(PROBED, len(rows.source))))
+    model = options.model
+    follows_model = follows_model and model.is_numeric and x[0].size == np.prod(model.shape or (0,))
+    inputs = FittedInputs(names, x.shape[1:], {} if has_arrays else {INPUTS: names}, x.dtype)
+    if x.dtype.kind == "f" and (x % 1).any():  # predictions then refuse bytes that have missed the transforms
+        inputs.encoding["whole"] = False
+
+    if follows_model and model.scale != 1 and (x.dtype == np.uint8 or not has_arrays):
+        return inputs._replace(scale=model.scale, shift=model.shift, notes=("x: scaled as in the checkpoint",))
+    if x.dtype == np.uint8:
+        return inputs._replace(scale=BYTE_SCALE, shift=BYTE_SHIFT, notes=(f"x: {arrays.SCALED}",))
+    if follows_model and model.scales and x.ndim == 2:
+        inputs.encoding["scales"] = model.scales
+        return inputs._replace(notes=("x: each feature is standardised as in the checkpoint",))
+    may_standardize = not follows_model and not options.for_own_model and x.ndim == 2 and x.shape[1] <= MAX_ENCODED_COLUMNS
+    if may_standardize and arrays.far_features(drawn := rows.stacked(names).astype(np.float32)).any():
+        inputs.encoding["scales"] = _usable(arrays.fit_scales(drawn), rows)
+        return inputs._replace(notes=("x: each feature is standardised by the training rows, in predictions too",))
+    is_ids = options.for_own_model and x.dtype.kind in "iu"
+    if not is_ids and (largest := float(np.abs(x, dtype=np.float64).max(initial=0))) > LARGE:
+        warning = f"inputs reach {largest:.3g}, and are not standardised; models learn best from values near 1"
+        return inputs._replace(warnings=(warning,))
+    return inputs
+
+
+def _usable(scales: list[dict[str, Any]], rows: TrainingRows) -> list[dict[str, Any]]:
+    """Return the scales without a std of 0, which silences a feature, unless it is known to be constant in all rows."""
+    if rows.is_complete:
+        return scales
+    return [scale | {"deviation": 1.0} if scale.get("deviation") == 0 else scale for scale in scales]
+
+
+def _table_inputs(rows: TrainingRows, names: Sequence[str], others: Sequence[str], options: FileOptions) -> FittedInputs:
+    """Return the inputs that the reader of tables finds in these columns. others: all columns that may be inputs."""
+    from hpcai.data.table.reader import fit_columns  # here, since it imports Arrow
+
+    if not names:
+        raise _no_inputs(options)
+    where = rows.source.feed.index.name
+    frame = {name: rows.drawn[name] for name in names if rows.drawn[name].ndim == 1}
+    fitted = fit_columns(where, frame, options.reading._replace(ignore=()))
+    if not fitted.width:
+        raise _no_inputs(options)
+    encoding = fitted.encoding
+    if encoding["columns"] is None:
+        raise DataError(
+            f"{where}: expected at most {MAX_ENCODED_COLUMNS:,} columns, got {fitted.width:,}; store them as one column of arrays"
+        )
+    if encoding["columns"] != options.model.columns:
+        encoding["columns"] = _usable(encoding["columns"], rows)
+    spec = DataSpec.parse(encoding)
+    notes = (*fitted.notes, *_unused_note(others, [*frame]))
+    if not rows.is_complete and not options.model.shape:
+        notes = (f"scales and categories are those of {len(rows.ids):,} random training rows", *notes)
+    are_plain = all(name in frame and frame[name].dtype.kind in "buif" for name in spec.inputs)
+    if spec.is_numeric and are_plain and not options.names_table and not encoding.get("missing"):
+        encoding = {INPUTS: spec.inputs, "scales": spec.scales}  # so that predictions take arrays of these numbers too
+    return FittedInputs(spec.inputs, (fitted.width,), encoding, notes=notes, warnings=fitted.warnings)

@@ -1,0 +1,90 @@
+"""Opens the splits of a source for training or predictions, and holds out samples for those that its files lack."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from hpcai.core.text import counted, name_list
+from hpcai.core.xp import Array
+from hpcai.data.dataset import hold_out
+from hpcai.data.loading.index import SourceIndex
+from hpcai.data.loading.listing import Listing, each_split
+from hpcai.data.loading.splits import ALL
+from hpcai.data.validation import Validation, validation_split
+from hpcai.errors import DataError, UsageError
+
+MAX_SHUFFLED = 1 << 21
+"""Of more samples whole blocks are held out, since a choice of single ones takes memory for each."""
+
+MIN_BLOCKS = 25
+"""The fewest blocks of which some may be held out."""
+
+FILES = "files"
+"""The field of an encoding that records the split of files."""
+
+
+def training_splits(listing: Listing) -> Sequence[str | None]:
+    """Return the splits that a run reads; see `build_splits`. Raises: DataError if none is for training."""
+    if listing.named_splits and "train" not in listing.named_splits:
+        raise DataError(
+            f"{listing.name}: expected files or a folder named train, got only {name_list(listing.named_splits)}; "
+            "rename those for training"
+        )
+    return each_split(listing)
+
+
+def has_test_files(indexes: Mapping[str, SourceIndex]) -> bool:
+    """Return whether the files give the test samples. Without test files, those for validation are for testing."""
+    return "test" in indexes or "validation" in indexes
+
+
+def divide(indexes: Mapping[str, SourceIndex], validation: Validation | None) -> list[SourceIndex]:
+    """Return the samples for training, testing and maybe validation.
+
+    Without test files a fixed fifth is for testing: the same rows as of a table in memory.
+
+    Raises: UsageError, DataError.
+    """
+    train = indexes["train"] if "train" in indexes else indexes[ALL]
+    others = [indexes[split] for split in ("test", "validation") if split in indexes]
+    if not others:
+        train, test = _split(train, None)
+        others.append(test)
+    if validation is not None:
+        if len(others) > 1:
+            raise UsageError(f"{others[1].name} gives the validation samples; leave --validation out")
+        train, held = _split(train, validation)
+        others.append(held)
+    return [train, *others]
+
+
+def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceIndex, SourceIndex]:
+    """Return the samples that stay, and those for validation, or without it for testing."""
+    if index.samples <= MAX_SHUFFLED:
+        if index.samples < 2:
+            raise DataError(f"{index.name}: expected a sample for training and one to hold out, got only 1")
+        held = _held(index.samples, validation)
+        return index.without(held), index.subset(held)
+    blocks = len(index.rows)
+    if blocks < MIN_BLOCKS:
+        raise DataError(
+            f"{index.name}: expected at least {MIN_BLOCKS} blocks, such as row groups, to hold out some of "
+            f"{index.samples:,} samples, got {counted(blocks, 'block')}; hpcai data shard SOURCE FOLDER --test 0.1 writes them"
+        )
+    if validation is not None:
+        validation = validation._replace(fraction=max(validation.fraction, 1 / blocks))
+    held = _held(blocks, validation)
+    return index.of_blocks(np.delete(np.arange(blocks), held)), index.of_blocks(held)
+
+
+def _held(count: int, validation: Validation | None) -> Array:
+    if validation is None:
+        return np.sort(hold_out(count)[1])
+    return validation_split(count, validation)[1]
+
+
+def identity_of(index: SourceIndex) -> str:
+    """Return a text that changes with the samples of an index, but not when its files move."""
+    return f"{index.fingerprint}-{index.digest}"
