@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk
-from hpcai.data.preprocessing import decoded, outputs_of
+from hpcai.data.preprocessing import class_values, decoded, outputs_of
 from hpcai.data.table.names import unique_names
 from hpcai.errors import HpcaiError, NonFiniteError
 from hpcai.inference.metrics import MetricAccumulator
@@ -123,7 +123,8 @@ class PredictionJob:
             if self.label.get("kind") == "numbers":
                 return [OutputColumn(f"prediction_{name}", values[:, i]) for i, name in enumerate(self.label["values"])]
             return [OutputColumn("prediction", values if values.ndim == 1 else values[:, 0])]
-        columns, names = list[OutputColumn](), self.label.get("values")
+        columns: list[OutputColumn] = []
+        names = class_values(self.label) if "values" in self.label else None
 
         def column(name: str, codes: Array) -> OutputColumn:
             return OutputColumn(name, codes if names is None else np.minimum(codes, len(names) - 1), names)
