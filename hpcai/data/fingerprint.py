@@ -91,6 +91,8 @@ def as_checkpoint_read(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
         sides = ("y_train", "y_test", "y_validation")
         y = {side: old_class[array] for side in sides if (array := getattr(dataset, side)) is not None}
         encoding = (dataset.encoding or {}) | {"label": label_encoding | {"values": old_values}}
+        if strata := encoding.get("rows", {}).get("strata"):  # one for each class
+            encoding["rows"] = encoding["rows"] | {"strata": [strata[numbers.index(value)] for value in old_values]}
         dataset = dataset._replace(classes=max(2, len(old_values)), encoding=encoding, **y)
     return dataset
 
