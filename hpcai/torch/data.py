@@ -295,11 +295,12 @@ class StatefulDataLoader(torch_data.DataLoader):
         if not isinstance(shares, _Shares):
             yield from super().__iter__()
             return
-        if getattr(self.sampler, "next_yielded", None) is not None:  # set by load_state_dict of torchdata's sampler
+        sampler: Any = self.sampler
+        if getattr(sampler, "next_yielded", None) is not None:  # set by load_state_dict of torchdata's sampler
             if not self._resumes:
                 raise UsageError("expected load_state_dict on the loader, which keeps the position, got it only on its sampler")
-            vars(self.sampler)["next_yielded"] = None
-        if (epoch := getattr(self.sampler, "epoch", 0)) != self._sampler_epoch:
+            sampler.next_yielded = None
+        if (epoch := getattr(sampler, "epoch", 0)) != self._sampler_epoch:
             self._sampler_epoch = epoch
             shares.set_epoch(epoch)
         if shares.position and not self._resumes:
