@@ -10,7 +10,6 @@ import argparse
 import gzip
 import io
 import itertools
-import json
 import re
 import shutil
 import subprocess
@@ -29,6 +28,7 @@ import pyarrow.parquet as pq
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.core import strict_json
 from hpcai.data import __main__ as commands
 
 ALLOWANCE_MB = 100
@@ -71,7 +71,7 @@ def arrow_texts(stem: Path, columns: int, rows: int) -> None:
 
 
 def json_lines(stem: Path, columns: int, rows: int, compressed: bool = False) -> None:
-    content = (json.dumps({f"c{i}": "x" * 70 for i in range(columns)}) + "\n").encode() * rows
+    content = (strict_json.dumps({f"c{i}": "x" * 70 for i in range(columns)}) + "\n").encode() * rows
     if compressed:
         Path(f"{stem}.jsonl.gz").write_bytes(gzip.compress(content, 1))
     else:
@@ -100,7 +100,7 @@ def mds_index(folder: Path, columns: int, rows: int) -> None:
         "zip_data": None,
     }
     shards = [shard | {"raw_data": {"basename": path.name, "bytes": path.stat().st_size}} for path in sorted(folder.iterdir())]
-    (folder / "index.json").write_text(json.dumps({"version": 2, "shards": shards}))
+    (folder / "index.json").write_text(strict_json.dumps({"version": 2, "shards": shards}))
 
 
 def npy(stem: Path, columns: int, rows: int) -> None:
