@@ -238,9 +238,19 @@ def test_shard_keeps_the_dtype_of_nested_lists(tmp_path):
 
 
 def test_a_failed_shard_leaves_no_folder(tmp_path, capsys):
-    (tmp_path / "a.jsonl").write_text('{"a": 1}\n{"a": "x"}\n')
-    assert command(2, "shard", tmp_path / "a.jsonl", tmp_path / "out") == 1
+    table = pa.table({"a": [{"empty": {}, "raw": b"x"}] * 2})  # Parquet holds no empty struct, and JSON no bytes
+    with pa.ipc.new_file(tmp_path / "a.arrow", table.schema) as writer:
+        writer.write_table(table)
+    assert command(2, "shard", tmp_path / "a.arrow", tmp_path / "out") == 1
     assert "column 'a': expected values of one type" in capsys.readouterr().err
+    assert [path.name for path in tmp_path.iterdir()] == ["a.arrow"]
+
+
+def test_a_shard_that_parquet_refuses_leaves_no_folder(tmp_path, capsys, monkeypatch):
+    (tmp_path / "a.jsonl").write_text('{"a": 1}\n')
+    monkeypatch.setattr(pq, "write_table", mock.Mock(side_effect=pa.ArrowNotImplementedError("no such type")))
+    assert command(1, "shard", tmp_path / "a.jsonl", tmp_path / "out") == 1
+    assert "expected columns that Parquet can hold: no such type" in capsys.readouterr().err
     assert [path.name for path in tmp_path.iterdir()] == ["a.jsonl"]
 
 
@@ -394,11 +404,10 @@ def test_shard_keeps_the_shape_and_the_order_of_arrays(tmp_path):
         ("--test 0.5 --split train", 1, "--test 0.5: expected samples for training and for testing, got only"),
         ("--end-token 1", 2, "--end-token is for --tokenizer"),
         ("--tokenizer tokenizer.json", 2, "--tokenizer: expected one column of text, got a, text; name it with --columns"),
-        ("--columns empty", 1, "expected columns that Parquet can hold"),
     ],
 )
 def test_options_of_shard_that_do_not_suit_the_source_leave_no_folder(tmp_path, capsys, options, code, words):
-    row = {"empty": {}} if "empty" in options else {"a": 1, "text": "x"}
+    row = {"a": 1, "text": "x"}
     for side in ("train", "test"):
         (tmp_path / f"{side}.jsonl").write_text(json.dumps(row))
     assert command(1, "shard", tmp_path, tmp_path / "out", *options.split()) == code

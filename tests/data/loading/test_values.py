@@ -142,6 +142,11 @@ def test_shards_have_arrow_types_where_these_are_exact(tmp_path):
     assert pq.read_table(tmp_path / "1000000").to_pylist() == rows
 
 
+def test_shards_hold_empty_objects(tmp_path):
+    write_lines(tmp_path / "a.jsonl", [{"id": i, "empty": {}} for i in range(3)])
+    laws.check(tmp_path / "a.jsonl", {"empty": [{}, {}, {}]}, tmp_path)
+
+
 def test_joined_json_files(tmp_path):
     (tmp_path / "a.jsonl").write_text('{"a": ["x"]} {"a": ["y"]}\n')
     assert files.whole(tmp_path)["a"].tolist() == [["x"], ["y"]]
