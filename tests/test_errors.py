@@ -73,7 +73,7 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         'layers.py: {"groups": groups} if groups',
         "training.py: {side} samples",
         "training.py: {side} files",
-        "transforms.py: {column: stack([sample[column] for sample in samples]) for column in samples[0]} if samples",
+        "records.py: {form.name} shards",  # no count
     }
     occurrences = set()
     for path in sorted((Path(__file__).parent.parent / "hpcai").rglob("*.py")):

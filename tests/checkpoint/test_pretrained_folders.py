@@ -178,9 +178,9 @@ def test_the_cache_and_the_context_shrink_to_the_free_memory(tmp_path, monkeypat
 
 
 def test_ranks_keep_calling_collectives_during_a_download(monkeypatch):
-    monkeypatch.setattr(patience, "MAX_PAUSE_S", 0.001)
-    calls, all_true = threading.Semaphore(0), votes.all_true
-    monkeypatch.setattr(votes, "all_true", lambda comm, flag: calls.release() or all_true(comm, flag))
+    monkeypatch.setattr(patience, "HEARTBEAT_S", 0.001)
+    calls, any_true = threading.Semaphore(0), votes.any_true
+    monkeypatch.setattr(votes, "any_true", lambda comm, flag: calls.release() or any_true(comm, flag))
 
     def download():
         return all(calls.acquire(timeout=60) for _ in range(10))

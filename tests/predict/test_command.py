@@ -47,9 +47,8 @@ def test_killed_and_started_again_every_row_comes_once(tmp_path, ready):
 def test_metrics_are_printed_and_written(tmp_path, ready):
     pytest.importorskip("matplotlib")
     figures, picture = tmp_path / "figures.json", tmp_path / "confusion.png"
-    code, out, err = command.run(
-        2, ready[0], "--data", ready[1], "--summary", figures, "--plot", picture, "--rows", "test", program=PROGRAM
-    )
+    options = ("--summary", figures, "--plot", picture, "--rows", "test")
+    code, out, err = command.run(2, ready[0], "--data", table(tmp_path), *options, program=PROGRAM)
     assert (code, err) == (0, "")
     summary = json.loads(figures.read_text())
     assert f"accuracy       {summary['test_accuracy']:.4f}" in out
