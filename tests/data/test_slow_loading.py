@@ -8,6 +8,7 @@ import pytest
 import hpcai
 from hpcai.comm import patience, threads
 from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.comm.watchdog import timeouts
 from hpcai.core import log, progress
 from hpcai.data import files, sources
 from hpcai.data.loading.ranks import CommunicatorRanks
@@ -112,6 +113,7 @@ def test_only_work_without_a_sign_of_progress_stalls(sign, lines, serves_threads
     ping = threading.Semaphore(0)
     pong = threading.Semaphore(0)
     monkeypatch.setattr(CommunicatorRanks, "_timeout_s", lambda self: 0.05)
+    monkeypatch.setattr(timeouts, "SUSPENDED_S", 0)  # a late meeting counts as one heartbeat, so a stall takes 25 of them
 
     def after_meeting(line):
         assert began.wait(LIMIT_S)
