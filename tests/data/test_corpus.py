@@ -13,6 +13,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.core import log
 from hpcai.data import text
+from hpcai.data.__main__ import main
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.tokenizer import bpe, corpus, words
 from hpcai.errors import UsageError
@@ -82,3 +83,17 @@ def test_json_that_is_read_as_text_is_named(contents, tmp_path, monkeypatch):
     path = tmp_path / min(contents)
     assert f"{path} holds JSON" in lines[0]
     assert f"{path} holds JSON" in text.load(path, 8).warnings[0]
+
+
+@pytest.mark.slow
+def test_the_command_learns_one_tokenizer_from_json_lines_and_from_their_texts(tmp_path):
+    texts = [f"простая проверка слов {number}\n" for number in range(50)]
+    (tmp_path / "a.txt").write_text("".join(texts), encoding="utf-8")
+    (tmp_path / "a.jsonl").write_text("".join(json.dumps({"text": cell}) + "\n" for cell in texts))
+    learned = []
+    for name in ("a.txt", "a.jsonl"):
+        output = tmp_path / f"{name}.tokenizer"
+        assert main(["tokenizer", str(tmp_path / name), "--vocab-size", "300", "--output", str(output)], threads.alone()) == 0
+        learned.append(json.loads(output.read_bytes())["model"])
+    assert len(learned[0]["merges"]) == 300 - 256
+    assert learned[1] == learned[0]

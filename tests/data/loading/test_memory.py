@@ -16,7 +16,7 @@ from hpcai.data.loading.formats import arrow
 from hpcai.data.loading.index import SourceIndex
 from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.errors import DataError
-from tests.data.loading import files
+from tests.data.loading import files, laws
 
 LIMIT = 1 << 16
 
@@ -213,3 +213,15 @@ def test_a_training_run_resumes_with_less_memory(tmp_path, said):
     for name, array in expected.parameters.items():
         np.testing.assert_array_equal(resumed.parameters[name], array)
     assert sum("in several passes" in line for line in said) == 1
+
+
+@pytest.mark.parametrize("kind", ["texts", "lists"])
+def test_a_file_streams_whose_first_row_group_packs_unlike_the_others(tmp_path, held, kind):
+    if kind == "texts":
+        groups = [["x" * 100] * 100, *([f"{i:50}{group:50}" for i in range(100)] for group in range(9))]
+    else:
+        groups = [[[2**60 + i] for i in range(10)], *[[[1] * 50] * 30] * 20]
+    write_groups(tmp_path / "a.parquet", groups)
+    cells = [laws.plain(cell) for batch in files.alone(tmp_path, 50, memory=LIMIT) for cell in batch["c"]]
+    assert sorted(cells) == sorted(itertools.chain(*groups))
+    assert max(held) <= LIMIT
