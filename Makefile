@@ -142,7 +142,7 @@ numba-cuda-test: $(VENV)/dev-$(MPI)  ## the example of a codec in Numba CUDA: co
 	HPCAI_SHARE=1 PYTHONPATH=$(abspath build/numba-cuda) pytest -q tests/compress/test_numba_cuda.py
 
 torch-test: $(VENV)/dev-$(MPI)  ## tests of the backend for PyTorch (installs torch)
-	pip install -q --no-compile torch==2.13.0 expecttest transformers accelerate lightning
+	pip install -q --no-compile torch==2.13.0 expecttest transformers accelerate lightning torchdata
 	for n in 2 3; do mpirun -n $$n pytest tests/torch || exit 1; done
 	pytest -n 2 tests/torch
 	pytest tests/comm/test_shared_jobs.py -k pytorch
@@ -157,10 +157,11 @@ torch-versions: $(VENV)/dev-$(MPI)  ## the backend under other versions of PyTor
 	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest tests/torch/test_group.py tests/torch/test_training.py tests/torch/test_hooks.py tests/torch/test_like_gloo.py || exit 1; \
 	done
 
-oracle-test: $(VENV)/dev-$(MPI)  ## tests that compare with PyTorch, transformers, scikit-learn, librosa and JAX, which it installs
+oracle-test: $(VENV)/dev-$(MPI)  ## tests that compare with PyTorch, transformers, scikit-learn, librosa, JAX, datasets and webdataset, which it installs
 	pip install -q torch==2.13.0 transformers scikit-learn jax librosa opacus peft langchain-openai
+	pip install -q datasets webdataset s3fs  # datasets may need an older fsspec, and s3fs must match that
 	pip install -q --no-deps byzfl==0.0.11
-	pytest -n 2 $$(grep -rlE --include=*.py 'importorskip\((library|"(torch|transformers|sklearn|tokenizers|librosa))' tests | grep -vE 'tests/torch/|test_shared_jobs')
+	pytest -n 2 $$(grep -rlE --include=*.py 'importorskip\((library|"(torch|transformers|sklearn|tokenizers|librosa|datasets|webdataset))' tests | grep -vE 'tests/torch/|test_shared_jobs')
 	HPCAI_SHARE=1 pytest -n 2 tests/test_pages.py tests/run/test_examples.py -k 'jax or (example_is_preempted and torch)'
 
 torch-suite: $(VENV)/dev-$(MPI)  ## PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch)
