@@ -67,15 +67,41 @@ def _one_file(spec: str, folder: Path | None) -> list[Path]:
 
 
 def _read_table(spec: str, paths: list[Path], options: DataOptions) -> Dataset:
-    from hpcai.data.table.reader import read_table  # here, since it imports Arrow
+    from hpcai.data.table.reader import read_tables  # here, since it imports Arrow
 
-    return read_table(paths[0], options)
+    files, warnings = _tables_at(paths[0])
+    dataset = read_tables(f"csv:{paths[0]}", files, options)
+    return dataset._replace(warnings=(*warnings, *dataset.warnings))
 
 
-def _only_for_training(spec: str, *_: Any) -> Any:
-    raise UsageError(
-        f"{spec}: expected one file here, since only training reads such a folder; for a program see hpcai.data.loader"
-    )
+def table_files(spec: str, folder: Path | None) -> tuple[dict[str, list[Path]], list[str]]:
+    """Return the files of csv:PATH by split or under "all", and warnings about a folder's other files. Raises: DataError."""
+    return _tables_at(files(spec, folder)[0])
+
+
+def _tables_at(path: Path) -> tuple[dict[str, list[Path]], list[str]]:
+    if not path.is_dir():
+        return {"all": [path]}, []
+    from hpcai.data.loading.listing import files_by_split  # here, since one file needs none of the loader's modules
+
+    suffixes = [suffix + codec for suffix in SOURCES["csv:PATH"].suffixes for codec in _CODECS]
+    found, warnings = files_by_split(str(path), suffixes)
+    if not found:
+        raise DataError(f"{path}: expected a table or a folder of tables, got a folder without any")
+    return {split: [*map(Path, paths)] for split, paths in found.items()}, warnings
+
+
+def _only_in_parts(spec: str, *_: Any) -> Any:
+    raise UsageError(f"{spec}: expected data that fit into memory here; hpcai.data.loader reads such files in batches")
+
+
+_CODECS = ("", ".gz", ".bz2", ".xz")
+
+_STREAMED_TABLES = (".parquet", ".pq", ".feather", ".arrow", ".json", ".jsonl", ".ndjson")
+"""The endings of the tables that the loader reads too."""
+
+_NOTES = (".md", ".txt", ".json", ".pdf", ".html", ".yml", ".yaml", ".names", ".py", ".ipynb")
+"""The endings of files that describe a data set, and so do not tell its kind."""
 
 
 TABLE_OPTIONS = (
@@ -135,17 +161,21 @@ SOURCES = {
         options=("context", "tokenizer"),
     ),
     "data-files:PATH": Source(
-        "a folder or URL with training and test files of any size: Parquet, images, WebDataset and more",
-        _only_for_training,
-        _only_for_training,
+        "files of any size, as a folder, a pattern or a URL: Parquet, images, WebDataset and more",
+        _only_in_parts,
+        _only_in_parts,
         "arrays",
-        options=("label_column", "ignore_columns", "task", "data_memory", "skip_broken"),
+        suffixes=(".tar", ".tgz"),
+        options=(
+            *("label_column", "ignore_columns", "categorical_columns", "columns", "impute", "missing_values", "decimal"),
+            *("task", "data_memory", "skip_broken"),
+        ),
         loaded=True,
     ),
     "token-files:PATH": Source(
-        "a folder or URL with training and test tokens of any size, as .npy or .bin files",
-        _only_for_training,
-        _only_for_training,
+        "a folder or URL with tokens of any size, as .npy or .bin files",
+        _only_in_parts,
+        _only_in_parts,
         "text",
         options=("context", "tokenizer", "data_memory", "skip_broken"),
         loaded=True,
@@ -209,7 +239,12 @@ def forms_for(encoding: Mapping[str, Any]) -> tuple[Form, ...]:
     """Return the forms of data that a trained model takes. encoding: Dataset.inputs and Dataset.encoding of its training data."""
     if encoding["context"]:
         return ("text",)
-    return ("table",) if "columns" in encoding else ("sparse",) if encoding["features"] else ("arrays", "images")
+    if "columns" in encoding:
+        return ("table",)
+    if encoding["features"]:
+        return ("sparse",)
+    has_names = "names" in encoding or "input_columns" in encoding
+    return ("arrays", "images", "table") if has_names else ("arrays", "images")
 
 
 def kinds(names: Iterable[str] = SOURCES) -> list[str]:
@@ -289,25 +324,55 @@ def require(spec: str) -> Source:
 
 
 def with_kind(spec: str, kind: str = "") -> str:
-    """Return a bare path as a spec KIND:PATH. Its suffix decides the kind; otherwise `kind` does, if the file exists.
-    A URL, and a folder that is written with a slash, are data-files.
+    """Return a bare path, pattern or URL as a spec KIND:PATH; empty if `spec` has a kind already, or none is found.
 
-    The result is empty if neither applies, or if `spec` has a kind already.
+    A folder's files decide its kind, and a file's suffix. kind: of an existing file with an unknown suffix.
 
-    >>> with_kind("table.csv.gz"), with_kind("other"), with_kind("csv:table.csv")
-    ('csv:table.csv.gz', '', '')
+    >>> with_kind("table.csv.gz"), with_kind("other"), with_kind("csv:table.csv"), with_kind("clicks/*.parquet")
+    ('csv:table.csv.gz', '', '', 'data-files:clicks/*.parquet')
     """
     if re.match(r"\w+://", spec) and spec.partition(":")[0] not in kinds():
         return f"data-files:{spec}"
     if spec in SOURCES or ":" in spec:
         return ""
-    if "/" in spec and os.path.isdir(os.path.expanduser(spec)):
+    path = os.path.expanduser(spec)
+    if os.path.isdir(path) and ("/" in spec or not kind_by_suffix(spec)):
+        return f"{_kind_of_folder(path)}:{spec}"
+    if is_pattern(spec) and not os.path.exists(path):
         return f"data-files:{spec}"
-    for suffix in reversed(Path(spec).suffixes[-2:]):
-        for name, source in SOURCES.items():
+    kind = kind_by_suffix(spec) or (kind if os.path.isfile(path) else "")
+    return kind and f"{kind}:{spec}"
+
+
+def is_pattern(place: str) -> bool:
+    """Return whether a path has wildcards, or a range such as {000..127}."""
+    return bool(re.search(r"[*?]|\{\d+\.\.\d+\}", place))
+
+
+def kind_by_suffix(name: str) -> str:
+    """Return the kind that the ending of a file's name suggests; empty if none does. Does no I/O."""
+    for suffix in reversed(Path(name).suffixes[-2:]):
+        for kind, source in zip(kinds(), SOURCES.values(), strict=True):
             if suffix.lower() in source.suffixes:
-                return name.removesuffix("PATH") + spec
-    return f"{kind}:{spec}" if kind and expand_user(Path(spec)).is_file() else ""
+                return kind
+    return ""
+
+
+def _kind_of_folder(folder: str) -> str:
+    """Return token-files for tokens beside a tokenizer, csv for tables that only its reader takes, else data-files."""
+    has_tokenizer = os.path.isfile(os.path.join(folder, text.FILE))
+    has_tables = False
+    for parent, folders, names in os.walk(folder):
+        if any(os.path.islink(os.path.join(parent, name)) for name in folders):  # the listing follows them, with care
+            return "data-files"
+        folders[:] = sorted(name for name in folders if not name.startswith("."))
+        for name in sorted(name.lower() for name in names):
+            if name.startswith(".") or name.endswith(_NOTES) or name.partition(".")[0] in ("readme", "license", "licence"):
+                continue
+            if kind_by_suffix(name) != "csv" or {*Path(name).suffixes[-2:]} & {*_STREAMED_TABLES}:
+                return "token-files" if has_tokenizer and name.endswith((".npy", ".bin")) else "data-files"
+            has_tables = True
+    return "csv" if has_tables else "data-files"
 
 
 def digits() -> Dataset:

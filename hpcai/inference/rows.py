@@ -9,18 +9,24 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import arrays, sources, text
-from hpcai.data.arrays import as_array, as_samples, is_frame
+from hpcai.data.arrays import as_array, as_frame, as_samples, is_frame
 from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, windows
 from hpcai.data.preprocessing import encoded, label_columns
 from hpcai.data.sparse import CsrMatrix, SparseRows
+from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.inference.tokens import load_tokenizer
 
 PART_SIZE = 1 << 13
 """The number of samples in a part; for text, the number of tokens. A table is cut by its own reader."""
+
+MEASURED_WINDOWS = 64
+"""The windows of token files from which the bytes of a token are estimated."""
 
 Subset = Literal["all", "test", "train"]
 """All rows, the rows that training on this data held out for testing, or the rows that it trained on."""
@@ -63,6 +69,58 @@ class RowSelection(NamedTuple):
     encoding: str = ""
 
 
+def open_on_all(comm: Communicator, data: Any, restored: Restored, selection: RowSelection) -> PartedData:
+    """As `open_data`, but collective, so that the ranks scan files together and raise the same errors."""
+    if isinstance(data, str):
+        spec = comm.on_root(lambda: _full_name(data, restored, selection))
+        if sources.is_loaded(spec):
+            return _open_files(spec, restored, selection, comm)
+    return comm.on_all(lambda: open_data(data, restored, selection))
+
+
+def _full_name(data: str, restored: Restored, selection: RowSelection) -> str:
+    """Return a name with its kind. Files are read for the model's kind of samples, and split as its training split them."""
+    spec = sources.with_kind(data, "csv") or data
+    kind, _, place = spec.partition(":")
+    if kind == "data-files" and spec != data and restored.inputs.context:
+        return f"token-files:{place}"
+    if kind == "csv" and selection.subset == "test" and "files" in restored.encoding:
+        return f"data-files:{place}"
+    return spec
+
+
+def _open_files(spec: str, restored: Restored, selection: RowSelection, comm: Communicator | None = None) -> PartedData:
+    """Open a source of the loader. Collective."""
+    from hpcai.data.loading import held_out  # here, since other data need none of the loader's modules
+    from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
+    from hpcai.inference import file_rows
+
+    is_text = sources.require(spec).form == "text"
+    if is_text or not DataSpec.parse(restored.encoding).inputs:
+        _require_form(spec.partition(":")[0], sources.require(spec).form, restored)
+    _require_no_table_options(selection if is_text else selection._replace(keep=()))
+    ranks = LoaderRanks() if comm is None else CommunicatorRanks(comm)
+    rows = file_rows.find_rows(sources.place_of(spec, selection.folder), restored, selection.subset, ranks)
+
+    def by_position(x: Array) -> Array:
+        if restored.encoding.get("own_model") and x.dtype.kind in "iu" and x.dtype != np.uint8 and x.ndim > 1:
+            return x.astype(np.int64)  # as in training, where they may be ids
+        return _open_arrays("the samples", {"x": x}, restored, selection)[1](np.arange(len(x)))[0]
+
+    size = max(1, PART_SIZE // (restored.inputs.context or 1))
+    files = ranks.on_all(lambda: file_rows.FileParts(rows, restored, selection.labelled, selection.keep, size, by_position))
+    identity = [spec, selection.subset, selection.labelled, held_out.identity_of(rows.index), [*files.kept], size]
+    bytes_per_token = ranks.on_root(lambda: _bytes_per_token(next(files.parts())(), restored)) if is_text else 1.0
+    return PartedData(files.parts, identity, rows.is_subset and not is_text, bytes_per_token, files.kept)
+
+
+def _bytes_per_token(first: Chunk, restored: Restored) -> float:
+    """Return the mean length of the tokens in the first windows, as training estimates it."""
+    tokens = first.take(np.arange(min(first.rows, MEASURED_WINDOWS)))[0].reshape(-1)
+    decoded = load_tokenizer(restored.path, restored.inputs.classes).decode(tokens.tolist())
+    return max(1, len(decoded.encode())) / len(tokens)
+
+
 def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedData:
     """Open some data for a model.
 
@@ -73,21 +131,28 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
     """
     if not isinstance(data, str):
         x, y = data if isinstance(data, tuple) and len(data) == 2 else (data, None)
-        if restored.encoding.get("columns") and is_frame(x):
-            return _open_frame(x, y, restored, selection)
+        if restored.encoding.get("columns") and is_frame(frame := as_frame(x)):
+            return _open_frame(frame, y, restored, selection)
         _require_no_table_options(selection)
         named = {"x": as_samples("data", x, restored.encoding)}
         named |= {} if y is None else {"y": as_array("data", "y", y)}
         return PartedData(_split_into_parts(*_open_arrays("data", named, restored, selection), restored))
-    spec, folder = sources.with_kind(data, "csv") or data, Path(selection.folder) if selection.folder else None
-    paths, kind = data_files(data, selection.folder), spec.partition(":")[0]
+    spec = _full_name(data, restored, selection)
+    if sources.is_loaded(spec):
+        return _open_files(spec, restored, selection)
+    folder = Path(selection.folder) if selection.folder else None
+    paths = data_files(data, selection.folder)
+    kind = spec.partition(":")[0]
     source = sources.require(spec)
     if sources.is_chat(spec):
         raise UsageError(f"{spec}: expected text:PATH, since only training reads conversations; hpcai.serve answers them")
     _require_form(kind, source.form, restored)
     identity = [spec, selection.subset, selection.labelled, [_file_identity(path) for path in paths]]
     if source.form == "table":
-        table = _open_table(paths[0], restored, selection)
+        files, warnings = sources.table_files(spec, folder)
+        for warning in warnings if restored.mesh.world.rank == 0 else ():
+            log.warn(warning)
+        table = _open_table(_one_or_all(files), restored, selection)
         return table._replace(identity=[*identity, *table.identity])
     _require_no_table_options(selection)
     if source.form == "text":
@@ -101,9 +166,21 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
     return PartedData(_split_into_parts(count, take, restored), identity)
 
 
+def _one_or_all(files: Mapping[str, Sequence[Path]]) -> Any:
+    """Return a table's only file, or else its files by split."""
+    paths = [path for split in files.values() for path in split]
+    return paths[0] if len(paths) == 1 else files
+
+
 def data_files(data: str, folder: str | None) -> list[Path]:
-    """Return the files of a data set by its name. Raises: UsageError, DataError."""
-    return list(sources.files(sources.with_kind(data, "csv") or data, Path(folder) if folder else None))
+    """Return the files of a data set by its name; for the loader's sources only their place. Raises: UsageError, DataError."""
+    spec = sources.with_kind(data, "csv") or data
+    if sources.is_loaded(spec):
+        return [Path(sources.place_of(spec, folder))]
+    if sources.form_of(spec) == "table":
+        files, _ = sources.table_files(spec, Path(folder) if folder else None)
+        return [path for split in files.values() for path in split]
+    return list(sources.files(spec, Path(folder) if folder else None))
 
 
 Take = Callable[[Array], tuple[Array, Array | None]]
@@ -144,7 +221,8 @@ def _open_table(source: Any, restored: Restored, selection: RowSelection) -> Par
     """Open the file or DataFrame `source` for a model of a table."""
     from hpcai.data.table import apply, csv_text, formats  # here, since they import Arrow
 
-    encoding, (subset, labelled, _, keep, decimal, text_encoding) = restored.encoding, selection
+    encoding = DataSpec.parse(restored.encoding).table_encoding() or restored.encoding
+    subset, labelled, _, keep, decimal, text_encoding = selection
     if encoding["label"] is None or encoding["columns"] is None:
         raise CheckpointError(f"{restored.path} does not describe the columns of its data, which were too many")
     table = apply.Table(source, encoding, labelled, subset=subset, keep=keep, decimal=decimal, text_encoding=text_encoding)
@@ -204,7 +282,9 @@ def _open_arrays(name: str, named: dict[str, Array], restored: Restored, selecti
     if "y" in named and selection.labelled:
         arrays.check_pair(name, named, least=0)
         target = _encode_targets(name, named["y"].reshape(-1), encoding)
-    rows = arrays.apply_scales(arrays.flat_rows(name, "x", x), encoding)
+    rows = arrays.flat_rows(name, "x", x)
+    if "scales" in encoding:
+        rows = arrays.apply_scales(x.reshape(rows.shape), encoding)
     dataset = Dataset(name, rows, rows, rows, rows, shape, 0, encoding["scale"], encoding["shift"])
 
     def take(index: Array) -> tuple[Array, Array | None]:

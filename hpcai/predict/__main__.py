@@ -95,7 +95,7 @@ def _parser() -> Parser:
     parser.add_encrypt()
     parser.add_argument("checkpoint", help="a run's folder, a folder of checkpoints, or one checkpoint (step-N); or a URL")
     parser.add_argument(
-        "--data", required=True, help="the data, as for hpcai.train: a table's path, npz:PATH, text:PATH, mnist, ..."
+        "--data", required=True, help="the data, as for hpcai.train: the path of a file or folder, a URL, mnist, ..."
     )
     parser.add_argument("--data-dir", help="the folder of data files")
     parser.add_argument(

@@ -18,7 +18,7 @@ from hpcai.data.dataset import Dataset, merged_unseen
 from hpcai.data.rank_rows import require_same
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference.model import restore, with_sparse_kernels
-from hpcai.inference.rows import RowSelection, Subset, data_files, open_data
+from hpcai.inference.rows import RowSelection, Subset, data_files, open_on_all
 from hpcai.nn.external import called_with, is_module, of_object
 from hpcai.nn.models import Model
 from hpcai.ops import blas
@@ -91,7 +91,7 @@ def predictions(
         raise UsageError(f"decimal: expected '.' or ',', got {decimal!r}")
     keep = [*filter(None, keep_columns.split(","))] if isinstance(keep_columns, str) else [*map(str, keep_columns)]
     selection = RowSelection(rows, labels, data_dir, keep, decimal or "", encoding or "")
-    work = PredictionJob(restored, comm.on_all(lambda: open_data(data, restored, selection)), top)
+    work = PredictionJob(restored, open_on_all(comm, data, restored, selection), top)
     if output is None:
         return _predict_in_memory(work)
     identity = [restored.digest, work.data.identity, top, restored.mesh.sizes[1:]]

@@ -13,7 +13,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 from hpcai.errors import DataError, NonFiniteError, UsageError
 from hpcai.inference.model import Restored, restore
-from hpcai.inference.rows import RowSelection, open_data
+from hpcai.inference.rows import RowSelection, open_on_all
 from hpcai.parallel import mesh as meshes
 
 SAMPLES, TOKENS = 1024, 1 << 16
@@ -83,7 +83,7 @@ def samples(model: Restored, setting: ShrinkContext, limit: int, batch_size: int
     """
     if not setting.data:
         raise UsageError("this method measures the model on samples; give --data, as in training")
-    source = setting.comm.on_all(lambda: open_data(setting.data, model, RowSelection("train", True, setting.folder)))
+    source = open_on_all(setting.comm, setting.data, model, RowSelection("train", True, setting.folder))
     number, remaining = 0, limit
     for read in source.parts():
         part = read()

@@ -307,9 +307,7 @@ def with_classes(label: FittedLabel, by_split: Sequence[list[Any]], samples: int
     classes = [*dict.fromkeys(name for split in by_split for name in split)]
     are_names = {isinstance(name, str) for name in classes}
     if len(are_names) > 1:
-        raise DataError(
-            f"column {label.name!r}: expected classes of one kind for training and testing, got names and numbers"
-        )
+        raise DataError(f"column {label.name!r}: expected classes of one kind for training and testing, got names and numbers")
     if not all({*by_split[0]} & {*split} for split in by_split):
         raise DataError(
             f"column {label.name!r}: expected the training data's classes in all splits, got a split with none of them; "

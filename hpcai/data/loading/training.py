@@ -45,10 +45,12 @@ def dataset_of(sources: Sequence[FileSource], options: FileOptions, tokens: Call
     held = "cached in the ranks' memory"
     if not train.feed.caches:
         held = f"streamed, {counted(train.window, 'sample')} shuffled together"
-    record = {"test": held_out.identity_of(sources[1].feed.index), "validation": [*(options.reading.validation or ())]}
+    test = sources[1].feed.index
+    if dataset.encoding or test.original_starts is not None:  # token files with their own test files need no record
+        record = {"test": held_out.identity_of(test), "validation": [*(options.reading.validation or ())]}
+        dataset = dataset._replace(encoding=(dataset.encoding or {"label": None}) | {held_out.FILES: record})
     return dataset._replace(
         samples=tuple(sources),
-        encoding=(dataset.encoding or {"label": None}) | {held_out.FILES: record},
         notes=(f"{index.name}: {counted(len(train), 'training sample')}, {held}", *dataset.notes),
         contents=_fingerprint(sources) | (dataset.contents or {}),
     )

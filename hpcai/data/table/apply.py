@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.text import printable
+from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
 from hpcai.data.preprocessing import MAX_DEVIATIONS, MAX_EXACT, encoded, label_columns, parse_integer, scale_of
@@ -408,7 +408,9 @@ class Table:
             problem = f"they depend on the column {printable(self.encoding['label']['name'])!r}, which it lacks; add it"
         elif expected:
             got = "as many with other cells" if expected[0] == actual[0] else f"{actual[0]:,}"
-            problem = f"expected the {expected[0]:,} rows of training, got {got}; give the table as training read it"
+            problem = (
+                f"expected the {counted(int(expected[0]), 'row')} of training, got {got}; give the table as training read it"
+            )
         elif self.validated and self.subset == "train":
             problem = "the checkpoint does not record which rows were for validation; resume the run for a step"
         else:

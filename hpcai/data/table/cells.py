@@ -452,6 +452,13 @@ def from_array(array: Array) -> Cells:
     return from_objects(array.tolist()) if array.dtype == object else pa.array(array.astype(array.dtype.newbyteorder("=")))
 
 
+def typed(array: Array, dtype: Any) -> Cells:
+    """Return a numpy array of a dtype, or of texts if that is None, in a type that does not depend on missing cells."""
+    if array.dtype != object:
+        return from_array(array)
+    return pa.array(array, pa.string() if dtype is None else pa.from_numpy_dtype(dtype))
+
+
 def joined(parts: Sequence[Cells]) -> Cells:
     """Return the parts of a column as one array; as texts if their types differ."""
     if any(part.type != parts[0].type for part in parts):

@@ -43,7 +43,8 @@ def content(weights: Weights, cached: bool = False) -> bytes:
     if cached and model != "gpt":
         raise UsageError(f"{weights.path} has model {model}, which keeps no keys and values; take --to onnx")
     restored = restore(weights.path)
-    if restored.encoding.get("columns", ()) is None or restored.encoding.get("label", ()) is None:
+    lacks_label = restored.encoding.get("label", ()) is None and "files" not in restored.encoding  # as of tokens in files
+    if restored.encoding.get("columns", ()) is None or lacks_label:
         raise UsageError(f"{weights.path} does not describe the columns of its data, which were too many; take --to safetensors")
     graph = Graph([column["name"] for column in restored.encoding.get("columns", ())])
     if model == "gpt":

@@ -31,10 +31,10 @@ def filled_or_pending(options: Options, given: Collection[str]) -> Options:
 
 
 def _may_be_any_kind(data: str) -> bool:
-    """Return whether --data lacks its kind, and the text alone does not tell it: a path with a slash may be a folder."""
+    """Return whether --data lacks its kind, and the text alone does not tell it: a path may be a folder."""
     if own_name.is_own(data) or data in sources.SOURCES or ":" in data:
         return False
-    return "/" in data or not sources.with_kind(data)
+    return "/" in data or sources.is_pattern(data) or not sources.kind_by_suffix(data)
 
 
 def filled(options: Options, given: Collection[str]) -> Options:

@@ -64,7 +64,7 @@ def choose(
         raise DataError(f"{source}: expected files of one format, got {kinds}; choose by a pattern, as in FOLDER/**/*.parquet")
     if not found:
         expected = "tokens in .npy or .bin files" if options.context else ", ".join(form.name for form in formats)
-        advice = "; for a CSV table see --data csv:PATH" if ending_in((".csv", ".tsv")) else ""
+        advice = "; for CSV tables give --data csv:PATH, with a file or a folder" if ending_in((".csv", ".tsv")) else ""
         raise DataError(f"{source}: expected {expected}, got {name_list([file.name for file in listed]) or 'no files'}{advice}")
     return found.popitem()
 

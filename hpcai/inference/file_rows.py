@@ -1,0 +1,197 @@
+"""Reads files of any size in parts, encoded for a restored model: whatever --data data-files and token-files read."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai.core import log
+from hpcai.core.text import name_list
+from hpcai.core.xp import Array
+from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
+from hpcai.data.loading import encoders, fitting, held_out, listing, media
+from hpcai.data.loading.encoders import Columns
+from hpcai.data.loading.feed import Feed
+from hpcai.data.loading.file_source import FileSource
+from hpcai.data.loading.formats.format import ReadOptions
+from hpcai.data.loading.index import SourceIndex, build_splits
+from hpcai.data.loading.loader import memory_limit
+from hpcai.data.loading.ranks import LoaderRanks
+from hpcai.data.loading.splits import ALL
+from hpcai.data.loading.storage import Storage
+from hpcai.data.spec import LABELS, DataSpec, choose_label, column_positions
+from hpcai.data.table import apply, cells
+from hpcai.data.validation import Validation
+from hpcai.errors import DataError, UsageError
+from hpcai.inference.model import Restored
+
+Unseen = dict[str, list[str]]
+
+
+class FileRows(NamedTuple):
+    """The samples to predict. is_subset: whether they are only some of their files' samples. memory: of each rank."""
+
+    index: SourceIndex
+    is_subset: bool
+    memory: int
+
+
+def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -> FileRows:
+    """Return "all" samples of a source, or those that training took for "test" or "train". Collective.
+
+    Raises: UsageError, DataError, on all ranks.
+    """
+    memory = memory_limit(None, ranks)
+    options = ReadOptions(memory // 2)
+    if context := restored.inputs.context:
+        options = options._replace(context=context, token_dtype=encoders.token_dtype(restored.inputs.classes))
+    choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
+    indexes = build_splits(listing.places_of(place), options, Storage(), ranks, choose)
+    first = next(iter(indexes.values()))
+    ranks.on_all(lambda: media.require_for(first.columns))
+    for warning in first.warnings if ranks.rank == 0 else ():
+        log.warn(warning)
+    index = first if subset == "all" else ranks.share(lambda: _split(indexes, subset, restored))
+    return FileRows(index, index.original_starts is not None, memory)
+
+
+def _split(indexes: Mapping[str, SourceIndex], subset: str, restored: Restored) -> SourceIndex:
+    record = restored.encoding.get(held_out.FILES, {})
+    name = next(iter(indexes.values())).name
+    if subset == "test" and held_out.has_test_files(indexes):
+        return indexes.get("test") or indexes["validation"]
+    if not indexes.keys() & {"train", ALL}:
+        raise DataError(f"{name}: expected samples for training, got only {name_list([*indexes])}")
+    has_own_validation = len(indexes.keys() & {"test", "validation"}) == 2
+    validation = Validation(*record["validation"]) if record.get("validation") and not has_own_validation else None
+    train, test, *_ = held_out.divide(indexes, validation)
+    if subset == "test" and record.get("test") != held_out.identity_of(test):
+        raise DataError(
+            f"{name}: cannot find the rows for --rows test: training did not hold them out of these files; "
+            "give the data as training read them, or take --rows all"
+        )
+    return test if subset == "test" else train
+
+
+class FileParts:
+    """Cuts the samples into parts of whole blocks, so that each block is read by one replica.
+
+    Args:
+        labelled: whether to read labels, if the files have them.
+        keep: columns, or patterns of their names, whose cells the chunks carry.
+        part_size: about the samples of a part.
+        by_position: returns the model's inputs for samples in an array, if its inputs have no names.
+
+    Attributes:
+        kept: the kept columns, as Arrow arrays without rows.
+    """
+
+    def __init__(
+        self,
+        rows: FileRows,
+        restored: Restored,
+        labelled: bool,
+        keep: Sequence[str],
+        part_size: int,
+        by_position: Callable[[Array], Array],
+    ):
+        self.rows = rows
+        self.part_size = part_size
+        self.spec = DataSpec.parse(restored.encoding)
+        self._by_position = by_position
+        self._source = self._source_of(None)
+        names = [column.name for column in rows.index.columns]
+        self._kept_names = apply.kept_columns(rows.index.name, names, keep)
+        self._kept_source = self._source_of(self._kept_names) if keep else None
+        self._targets: Callable[[Columns], Array] | None = None
+        self._table = encoders.TableInputs(self.spec)
+        self._inputs: list[str] = []
+        first = self._source.values(np.arange(1))
+        if not self.spec.context:
+            self._choose_columns(first, labelled)
+        self._source.encoded(functools.partial(self._encode, {}), first, np.arange(1))
+        self.kept = {name: column[:0] for name, column in self._kept_cells(np.arange(1)).items()}
+
+    def _source_of(self, names: Sequence[str] | None) -> FileSource:
+        index = copy.copy(self.rows.index)
+        if names is not None:
+            index.columns = tuple(column for column in index.columns if column.name in names)
+            index.partitions = tuple(column for column in index.partitions if column.name in names)
+        return FileSource(Feed(index, LoaderRanks(), self.rows.memory, cache=False))
+
+    def _choose_columns(self, first: Columns, labelled: bool) -> None:
+        spec = self.spec
+        where = self.rows.index.name
+        label = _label_among([*first], spec, where)
+        if spec.label.get("kind") == "numbers" and labelled:
+            raise UsageError(f"{where}: labels of several columns are read only from a table; give csv:PATH, or --no-labels")
+        if label and labelled and spec.classes:
+            classes = spec.class_names or [*range(spec.classes)]
+            has_names = any(isinstance(name, str) for name in classes)
+            stated = fitting.stated_classes(self.rows.index, label) if has_names else ()
+            self._targets = encoders.ClassTargets(label, classes, stated)
+        elif label and labelled:
+            self._targets = encoders.NumberTargets(label, spec)
+        if not spec.inputs:
+            self._inputs = encoders.input_columns(first, label, where)
+            if not self._inputs:
+                raise DataError(f"{where}: expected a column of arrays or columns of numbers, got {name_list([*first])}")
+
+    def _encode(self, unseen: Unseen, batch: Columns) -> tuple[Array, Array | None]:
+        """Return x and the targets of a batch, and add its unseen categories to `unseen`."""
+        if self.spec.context:
+            return encoders.token_windows(self.rows.index.name, self.spec.classes, batch)
+        if self._inputs:
+            x = self._by_position(encoders.stacked(batch, self._inputs))
+        else:
+            x, new = self._table.encode(batch)
+            unseen.update(merged_unseen([unseen, new]))
+        try:
+            return x, self._targets(batch) if self._targets else None
+        except DataError as error:
+            raise DataError(f"{error}; correct it, or {apply.SKIP_LABELS}") from None
+
+    def _kept_cells(self, ids: Array) -> dict[str, Any]:
+        if self._kept_source is None:
+            return {}
+        kinds = {column.name: column for column in self.rows.index.columns}
+        for name in self._kept_names:
+            if kinds[name].kind not in ("numbers", "nullable", "text") or kinds[name].shape:
+                raise UsageError(f"--keep-columns: expected numbers or texts, got {kinds[name]} in {name!r}; leave it out")
+        values = self._kept_source.values(ids)
+        return {name: cells.typed(values[name], kinds[name].dtype) for name in self._kept_names}
+
+    def parts(self) -> Iterator[ReadChunk]:
+        """Yield a reader for each part; the parts depend only on the files."""
+        starts = self.rows.index.starts
+        begin = 0
+        while begin < starts[-1]:
+            block = min(int(np.searchsorted(starts, begin + self.part_size)), len(starts) - 1)
+            yield functools.partial(self._read, begin, int(starts[block]))
+            begin = int(starts[block])
+
+    def _read(self, begin: int, end: int) -> Chunk:
+        unseen = Unseen()  # filled as the samples are taken
+
+        def take(index: Array) -> tuple[Array, Array | None]:
+            ids = begin + index
+            return self._source.encoded(functools.partial(self._encode, unseen), self._source.values(ids), ids)
+
+        ids = np.arange(begin, end)
+        numbers = self.rows.index.original_numbers(ids) if self.rows.is_subset and not self.spec.context else None
+        return Chunk(end - begin, take, unseen, numbers, self._kept_cells(ids))
+
+
+def _label_among(names: Sequence[str], spec: DataSpec, where: str) -> str | None:
+    """Return the label's column: the model's, or if that has no name the one that training would take; None if there is none."""
+    if spec.target:
+        [position] = column_positions([spec.target], names)
+        return names[position] if position >= 0 else None
+    others = [name for name, position in zip(names, column_positions(names, spec.inputs), strict=True) if position < 0]
+    if max(column_positions(LABELS, others)) < 0:
+        return None
+    return choose_label(others, None, where).name
