@@ -35,7 +35,7 @@ Unseen = dict[str, list[str]]
 class FileRows(NamedTuple):
     """The samples to predict. is_subset: whether they are only some of their files' samples. memory: of each rank."""
 
-    index: SourceIndex
+    samples: SourceIndex
     is_subset: bool
     memory: int
 
@@ -104,8 +104,8 @@ class FileParts:
         self.spec = DataSpec.parse(restored.encoding)
         self._by_position = by_position
         self._source = self._source_of(None)
-        names = [column.name for column in rows.index.columns]
-        self._kept_names = apply.kept_columns(rows.index.name, names, keep)
+        names = [column.name for column in rows.samples.columns]
+        self._kept_names = apply.kept_columns(rows.samples.name, names, keep)
         self._kept_source = self._source_of(self._kept_names) if keep else None
         self._targets: Callable[[Columns], Array] | None = None
         self._table = encoders.TableInputs(self.spec)
@@ -117,7 +117,7 @@ class FileParts:
         self.kept = {name: column[:0] for name, column in self._kept_cells(np.arange(1)).items()}
 
     def _source_of(self, names: Sequence[str] | None) -> FileSource:
-        index = copy.copy(self.rows.index)
+        index = copy.copy(self.rows.samples)
         if names is not None:
             index.columns = tuple(column for column in index.columns if column.name in names)
             index.partitions = tuple(column for column in index.partitions if column.name in names)
@@ -125,14 +125,14 @@ class FileParts:
 
     def _choose_columns(self, first: Columns, labelled: bool) -> None:
         spec = self.spec
-        where = self.rows.index.name
+        where = self.rows.samples.name
         label = _label_among([*first], spec, where)
         if spec.label.get("kind") == "numbers" and labelled:
             raise UsageError(f"{where}: labels of several columns are read only from a table; give csv:PATH, or --no-labels")
         if label and labelled and spec.classes:
             classes = spec.class_names or [*range(spec.classes)]
             has_names = any(isinstance(name, str) for name in classes)
-            stated = fitting.stated_classes(self.rows.index, label) if has_names else ()
+            stated = fitting.stated_classes(self.rows.samples, label) if has_names else ()
             self._targets = encoders.ClassTargets(label, classes, stated)
         elif label and labelled:
             self._targets = encoders.NumberTargets(label, spec)
@@ -144,7 +144,7 @@ class FileParts:
     def _encode(self, unseen: Unseen, batch: Columns) -> tuple[Array, Array | None]:
         """Return x and the targets of a batch, and add its unseen categories to `unseen`."""
         if self.spec.context:
-            return encoders.token_windows(self.rows.index.name, self.spec.classes, batch)
+            return encoders.token_windows(self.rows.samples.name, self.spec.classes, batch)
         if self._inputs:
             x = self._by_position(encoders.stacked(batch, self._inputs))
         else:
@@ -158,7 +158,7 @@ class FileParts:
     def _kept_cells(self, ids: Array) -> dict[str, Any]:
         if self._kept_source is None:
             return {}
-        kinds = {column.name: column for column in self.rows.index.columns}
+        kinds = {column.name: column for column in self.rows.samples.columns}
         for name in self._kept_names:
             if kinds[name].kind not in ("numbers", "nullable", "text") or kinds[name].shape:
                 raise UsageError(f"--keep-columns: expected numbers or texts, got {kinds[name]} in {name!r}; leave it out")
@@ -167,7 +167,7 @@ class FileParts:
 
     def parts(self) -> Iterator[ReadChunk]:
         """Yield a reader for each part; the parts depend only on the files."""
-        starts = self.rows.index.starts
+        starts = self.rows.samples.starts
         begin = 0
         while begin < starts[-1]:
             block = min(int(np.searchsorted(starts, begin + self.part_size)), len(starts) - 1)
@@ -182,7 +182,7 @@ class FileParts:
             return self._source.encoded(functools.partial(self._encode, unseen), self._source.values(ids), ids)
 
         ids = np.arange(begin, end)
-        numbers = self.rows.index.original_numbers(ids) if self.rows.is_subset and not self.spec.context else None
+        numbers = self.rows.samples.original_numbers(ids) if self.rows.is_subset and not self.spec.context else None
         return Chunk(end - begin, take, unseen, numbers, self._kept_cells(ids))
 
 

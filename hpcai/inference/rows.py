@@ -109,7 +109,7 @@ def _open_files(spec: str, restored: Restored, selection: RowSelection, comm: Co
 
     size = max(1, PART_SIZE // (restored.inputs.context or 1))
     files = ranks.on_all(lambda: file_rows.FileParts(rows, restored, selection.labelled, selection.keep, size, by_position))
-    identity = [spec, selection.subset, selection.labelled, held_out.identity_of(rows.index), [*files.kept], size]
+    identity = [spec, selection.subset, selection.labelled, held_out.identity_of(rows.samples), [*files.kept], size]
     bytes_per_token = ranks.on_root(lambda: _bytes_per_token(next(files.parts())(), restored)) if is_text else 1.0
     return PartedData(files.parts, identity, rows.is_subset and not is_text, bytes_per_token, files.kept)
 

@@ -57,6 +57,11 @@ def _in_batch(row: int, column: str) -> str:
     return f"column {printable(column)!r}, row {row + 1}"
 
 
+def _in_sample(row: int, column: str) -> str:
+    """Name only the column, for a caller that finds the sample itself."""
+    return f"column {printable(column)!r}"
+
+
 class RowEncoder:
     """Reads columns, which are cells or numpy arrays, as training did.
 
@@ -257,7 +262,7 @@ def feature_encoder(encoding: Encoding) -> Callable[[Mapping[str, Array]], tuple
             if by_name[column].dtype != object:
                 raise _no_column("the table", column, [*batch])
             by_name[column] = fields.get(column, np.full(rows, None))
-        take, unseen = encoder.features(by_name, rows, _in_batch)
+        take, unseen = encoder.features(by_name, rows, _in_batch if rows > 1 else _in_sample)
         return take(slice(None)), unseen
 
     return encode
@@ -408,9 +413,8 @@ class Table:
             problem = f"they depend on the column {printable(self.encoding['label']['name'])!r}, which it lacks; add it"
         elif expected:
             got = "as many with other cells" if expected[0] == actual[0] else f"{actual[0]:,}"
-            problem = (
-                f"expected the {counted(int(expected[0]), 'row')} of training, got {got}; give the table as training read it"
-            )
+            rows = counted(int(expected[0]), "row")
+            problem = f"expected the {rows} of training, got {got}; give the table as training read it"
         elif self.validated and self.subset == "train":
             problem = "the checkpoint does not record which rows were for validation; resume the run for a step"
         else:

@@ -136,6 +136,7 @@ def test_all_splits_share_one_limit_on_memory(tmp_path, monkeypatch):
         return store
 
     monkeypatch.setattr(Feed, "cache", recorded)
+    monkeypatch.setattr("hpcai.data.loading.feed.SLACK_BYTES", 50_000)
     fit(1, str(tmp_path / "set"), tmp_path / "run", data_memory="1400kB", epochs=None, steps=1)
     assert [*cached.values()] == [480_000, 480_000]
 

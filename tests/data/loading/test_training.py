@@ -12,7 +12,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.data import transforms
 from hpcai.data.__main__ import main
-from hpcai.data.loading import training
+from hpcai.data.loading import fitting
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.train.setup import data as setup
 from tests.data.loading import files
@@ -89,8 +89,8 @@ def test_loaders_with_transforms_train_alike_on_any_ranks_and_skip_broken_images
     assert trained.predict(files.picture(0)[None, :, :4])[0] in ("cat", "dog")
     with pytest.raises(UsageError, match="batch: expected the training loader's 6, got 100"):
         fit(1, loaders, tmp_path / "c")
-    with pytest.raises(UsageError, match="data from loaders needs --strategy"):
-        fit(2, loaders, tmp_path / "c", batch=6, strategy="gossip:async")
+    with pytest.raises(UsageError, match="data from loaders"):
+        fit(2, loaders, tmp_path / "c", batch=6, private="noise_multiplier=1,delta=1e-5")
     with pytest.raises(UsageError, match=r"expected loaders as \(training, test\)"):
         fit(1, lambda comm: files.alone(tmp_path / "train"), tmp_path / "c")
 
@@ -109,8 +109,7 @@ def test_columns_of_numbers_and_a_label_of_floats_are_regression(tmp_path):
 @pytest.mark.parametrize(
     "options, message",
     [
-        ({"validation": 0.1}, "files or a folder named validation"),
-        ({"elastic": "shrink"}, "start again with --resume auto"),
+        ({"impute": "mean"}, "are for tables, but the column 'x' has arrays"),
         ({"label_column": "y"}, "expected a column 'y', got x, label"),
         ({"ignore_columns": ("x",)}, "got no numbers"),
         ({"ignore_columns": ("z",)}, "has no column 'z'"),
@@ -123,9 +122,10 @@ def test_options_that_do_not_suit_files_are_refused(folder, tmp_path, options, m
     assert not (tmp_path / "run").exists()
 
 
-def test_a_folder_without_test_data_names_the_command_that_makes_them(tmp_path):
-    with pytest.raises(DataError, match="python -m hpcai.data shard .* --test 0.1"):
-        fit(2, str(files.parquet(tmp_path / "set", [9])), tmp_path / "run")
+def test_a_folder_without_training_files_is_refused(folder, tmp_path):
+    (folder / "train-0.parquet").rename(folder / "val-0.parquet")
+    with pytest.raises(DataError, match="expected files or a folder named train, got only test, validation"):
+        fit(2, str(folder), tmp_path / "run")
 
 
 def test_arrays_in_shared_memory_train_alike(tmp_path, monkeypatch):
@@ -173,15 +173,15 @@ def test_weights_find_their_columns_by_name_and_an_index_is_no_input(tmp_path):
     options |= {"epochs": 1, "lr": 1e-9, "weights": str(tmp_path / "first")}
     second = fit(1, tables(tmp_path / "ba", {"b": b, "a": a} | rest), tmp_path / "second", **options)
     assert second.summary["test_accuracy"] == first.summary["test_accuracy"] > 0.9
-    with pytest.raises(DataError, match="expected the earlier model's inputs a, b, got a, c"):
+    with pytest.raises(CheckpointError, match="the columns a, b, but this run has a, c, without b"):
         fit(1, tables(tmp_path / "ac", {"a": a, "c": b} | rest), tmp_path / "third", **options)
 
 
 @pytest.mark.parametrize(
     "test, message",
     [
-        ({"a": ["x", "y"]}, "test.parquet, sample 0: column 'a': expected numbers, got 'x'"),
-        ({"a": [0.5, np.nan]}, "test.parquet, sample 1: expected finite numbers"),
+        ({"a": ["x", "y"]}, "test.parquet, sample 0: column 'a': expected a number, as in training, got 'x'"),
+        ({"a": [0.5, np.nan]}, "test.parquet, sample 1: column 'a': expected a number, got a missing value"),
         ({"label": [-1, -1]}, "a split with none of them"),
     ],
 )
@@ -313,7 +313,7 @@ def test_a_column_that_the_test_files_lack_is_named(tmp_path, absent):
     columns = {"a": [0.5, 1.0], "b": [1.0, 0.0], "label": [0.5, 1.5]}
     source = tables(tmp_path / "set", columns)
     pq.write_table(pa.table(columns).drop_columns(absent), tmp_path / "set/test.parquet")
-    with pytest.raises(DataError, match=f"expected a column '{absent}', as the training data have"):
+    with pytest.raises(DataError, match=f"test.parquet, sample 0: .* has no column '{absent}'"):
         fit(1, source, tmp_path / "run")
 
 
@@ -336,19 +336,17 @@ def test_a_label_beyond_the_stated_classes_is_named(tmp_path):
     notes = {"huggingface": json.dumps({"info": {"features": {"label": {"_type": "ClassLabel", "names": ["no", "yes"]}}}})}
     for side, labels in (("train", [0, 1]), ("test", [-1, 1])):
         pq.write_table(pa.table({"a": [0.5, 1.0], "label": labels}, metadata=notes), tmp_path / f"{side}.parquet")
-    with pytest.raises(DataError, match="test.parquet, sample 0: column 'label': expected a class of the files, got -1"):
+    with pytest.raises(DataError, match="test.parquet, sample 0: column 'label': expected one of the classes no, yes, got -1"):
         fit(1, str(tmp_path), tmp_path / "run")
 
 
 def test_classes_from_files_have_a_limit(tmp_path, monkeypatch):
     source = tables(tmp_path / "set", {"a": [0.5, 1.0, 2.0], "label": [5, 6, 7]})
-    loaders = [files.alone(source, split=split) for split in ("train", "test")]
-    wishes = training.TrainingWishes("set", np.float32)
-    monkeypatch.setattr(training, "MAX_CLASSES", 3)
-    assert training.dataset_of(loaders, wishes).classes == 3
-    monkeypatch.setattr(training, "MAX_CLASSES", 2)
+    monkeypatch.setattr(fitting, "MAX_CLASSES", 3)
+    assert fit(1, source, tmp_path / "run").data.classes == 3
+    monkeypatch.setattr(fitting, "MAX_CLASSES", 2)
     with pytest.raises(DataError, match="got more than 2 classes; for numbers give --task regression"):
-        training.dataset_of(loaders, wishes)
+        fit(1, source, tmp_path / "other")
 
 
 def byte_tokenizer(folder):
