@@ -102,7 +102,7 @@ def test_a_path_in_the_environment_that_is_no_folder_is_refused(tmp_path, monkey
         sources.read_environment()
 
 
-def test_a_bare_url_is_a_source_of_files_that_only_training_reads(tmp_path):
+def test_a_bare_url_is_a_source_of_files_that_are_not_loaded_whole(tmp_path):
     assert sources.with_kind(f"file://{tmp_path}") == f"data-files:file://{tmp_path}"
-    with pytest.raises(UsageError, match="only training reads such a folder; for a program see hpcai.data.loader"):
+    with pytest.raises(UsageError, match="hpcai.data.loader reads such files in batches"):
         sources.load(f"data-files:{tmp_path}")

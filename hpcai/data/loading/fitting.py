@@ -183,7 +183,9 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
     if not _is_regression(cells, name, options):
         if flat_labels(cells).ndim > 1 or cells.dtype.kind not in "buifOU":
             raise DataError(f"column {name!r}: expected one class for each sample, got {cells.dtype} of shape {cells.shape[1:]}")
-        encoding = {"name": name, "kind": "classes"} | ({"boolean": True} if cells.dtype == bool else {})
+        encoding: dict[str, Any] = {"name": name, "kind": "classes"}
+        if cells.dtype == bool:
+            encoding["boolean"] = True
         return FittedLabel(name, 0, encoding, _is_transformed(rows, name), notes)
 
     if cells.ndim > 2 or cells.dtype.kind not in "buif":

@@ -71,7 +71,7 @@ def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceInd
     if blocks < MIN_BLOCKS:
         raise DataError(
             f"{index.name}: expected at least {MIN_BLOCKS} blocks, such as row groups, to hold out some of "
-            f"{index.samples:,} samples, got {counted(blocks, 'block')}; hpcai data shard SOURCE FOLDER --test 0.1 writes them"
+            f"{counted(index.samples, 'sample')}, got {counted(blocks, 'block')}; hpcai data shard SOURCE FOLDER writes them"
         )
     if validation is not None:
         validation = validation._replace(fraction=max(validation.fraction, 1 / blocks))
