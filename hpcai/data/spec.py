@@ -10,10 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import prod
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from hpcai.core.text import did_you_mean, name_list, printable
-from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.data.preprocessing import is_number, label_columns, parse_integer
 from hpcai.data.table.names import list_columns, match_names, normalize_name, source_name
@@ -154,7 +151,11 @@ def column_positions(wanted: Sequence[str], present: Sequence[str]) -> list[int]
 
 
 def class_positions(wanted: Sequence[Any], present: Sequence[Any]) -> list[int]:
-    """Return the position of each wanted class among those present, or -1. See `class_numbers`."""
+    """Return the position of each wanted class among those present, or -1.
+
+    >>> class_positions(["Bee", 7.0, "elk"], ["7", "ant", "bee"])
+    [2, 0, -1]
+    """
     return _positions(wanted, present, _class_key)
 
 
@@ -186,18 +187,6 @@ def match_columns(wanted: Sequence[str], present: Sequence[str], where: str) -> 
         if matched.get(name, position) != position:
             raise DataError(f"{where} has two columns {printable(name)!r}; rename the one that training did not have")
     return [present[position] for position in positions]
-
-
-def class_numbers(model_classes: Sequence[Any], data_classes: Sequence[Any], where: str) -> Array:
-    """Return the model's number for each of the data's different classes, as i64. Raises: DataError for one that it lacks.
-
-    >>> class_numbers(["7", "ant", "bee"], ["Bee", 7.0], "y").tolist()
-    [2, 0]
-    """
-    numbers = class_positions(data_classes, model_classes)
-    if unknown := _unmatched(data_classes, numbers):
-        raise DataError(f"{where}: {printable(str(unknown[0]))!r} is none of the model's classes ({_listed(model_classes)})")
-    return np.array(numbers, np.int64)
 
 
 def classes_like(model: DataSpec, data_classes: Sequence[Any]) -> list[Any]:

@@ -5,12 +5,13 @@ A language model reads bytes, or the tokens of the tokenizer.json in its run's f
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import threading
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -278,3 +279,15 @@ def content(path: Path) -> Array:
         )
         raise DataError(f"{path} {problem}; give its text as UTF-8 (iconv -f UTF-16 -t UTF-8, pdftotext)")
     return np.frombuffer(raw, np.uint8)
+
+
+def require_one_vocabulary(paths: Iterable[Path | None]) -> None:
+    """Raise UsageError if those of these tokenizer files that exist have different vocabularies."""
+    vocabularies = {}
+    for path in paths:
+        if path is not None and path.is_file():
+            with contextlib.suppress(ValueError, LookupError, TypeError):  # reported where the tokenizer is read
+                vocabularies[path] = json.loads(path.read_bytes())["model"]["vocab"]
+    for first, other in pairwise(vocabularies):
+        if vocabularies[first] != vocabularies[other]:
+            raise UsageError(f"expected the vocabulary of {first}, got another in {other}; make the token files with that")

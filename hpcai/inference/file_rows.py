@@ -53,7 +53,10 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -
     indexes = build_splits(listing.places_of(place), options, Storage(), ranks, choose)
     first = next(iter(indexes.values()))
     ranks.on_all(lambda: media.require_for(first.columns))
-    for warning in first.warnings if ranks.rank == 0 else ():
+    warnings = first.warnings
+    if restored.encoding.get(held_out.FILES, {}).get("transformed"):
+        warnings.append("the model was trained on samples after transforms, but these files are predicted as they are")
+    for warning in warnings if ranks.rank == 0 else ():
         log.warn(warning)
     index = first if subset == "all" else ranks.share(lambda: _split(indexes, subset, restored))
     return FileRows(index, index.original_starts is not None, memory)

@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.xp import Array
@@ -100,7 +101,10 @@ def _open_files(spec: str, restored: Restored, selection: RowSelection, comm: Co
         _require_form(spec.partition(":")[0], sources.require(spec).form, restored)
     _require_no_table_options(selection if is_text else selection._replace(keep=()))
     ranks = LoaderRanks() if comm is None else CommunicatorRanks(comm)
-    rows = file_rows.find_rows(sources.place_of(spec, selection.folder), restored, selection.subset, ranks)
+    place = sources.place_of(spec, selection.folder)
+    if is_text:
+        ranks.on_root(lambda: text.require_one_vocabulary([Path(place, text.FILE), finding.find_file(restored.path, text.FILE)]))
+    rows = file_rows.find_rows(place, restored, selection.subset, ranks)
 
     def by_position(x: Array) -> Array:
         if restored.encoding.get("own_model") and x.dtype.kind in "iu" and x.dtype != np.uint8 and x.ndim > 1:

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.data.spec import DataSpec, choose_label, class_numbers, classes_like, match_columns, require_match
+from hpcai.data.spec import DataSpec, choose_label, class_positions, classes_like, match_columns, require_match
 from hpcai.errors import DataError, UsageError
 
 SCALES = [{"mean": 5.0, "deviation": 2.0}, {"mean": 0.0, "deviation": 3.0}]
@@ -34,10 +34,9 @@ def test_a_column_is_found_exactly_or_as_the_only_one_in_another_case():
 
 
 def test_classes_meet_in_any_spelling_that_is_unique():
-    assert class_numbers(["True", "False"], [0, 1], "y").tolist() == [1, 0]
-    assert class_numbers([2**53, 2**53 + 1], [str(2**53 + 1)], "y").tolist() == [1]
-    with pytest.raises(DataError, match="'7' is none of the model's classes"):
-        class_numbers(["07", "007"], [7], "y")
+    assert class_positions([0, 1], ["True", "False"]) == [1, 0]
+    assert class_positions([str(2**53 + 1)], [2**53, 2**53 + 1]) == [1]
+    assert class_positions([7], ["07", "007"]) == [-1]
 
 
 def test_shared_classes_keep_their_numbers_also_in_a_resume():

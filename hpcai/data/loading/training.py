@@ -47,7 +47,8 @@ def dataset_of(sources: Sequence[FileSource], options: FileOptions, tokens: Call
         held = f"streamed, {counted(train.window, 'sample')} shuffled together"
     test = sources[1].feed.index
     if dataset.encoding or test.original_starts is not None:  # token files with their own test files need no record
-        record = {"test": held_out.identity_of(test), "validation": [*(options.reading.validation or ())]}
+        record: dict[str, Any] = {"test": held_out.identity_of(test), "validation": [*(options.reading.validation or ())]}
+        record["transformed"] = bool(train.plain.steps)
         dataset = dataset._replace(encoding=(dataset.encoding or {"label": None}) | {held_out.FILES: record})
     return dataset._replace(
         samples=tuple(sources),

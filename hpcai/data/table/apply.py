@@ -282,7 +282,6 @@ class Table:
         keep: Sequence[str] = (),
         decimal: str = "",
         text_encoding: str = "",
-        validated: bool = False,
     ):
         """Open a file, a DataFrame, or the files of each split (parts.SplitFiles).
 
@@ -292,7 +291,6 @@ class Table:
             subset: "all" rows, or those that training took for "test" or "train".
             keep: columns, or patterns of their names, whose cells the chunks carry.
             decimal, text_encoding: as the options of training, if the file needs them.
-            validated: whether training held out rows for validation; needed if the encoding does not record its split.
         Raises: DataError that names a missing column.
         """
         self.encoding, self.subset = encoding, subset
@@ -320,7 +318,6 @@ class Table:
         self.splits_by_labels = subset != "all" and "impute" in encoding
         self.splits_by_labels |= subset == "train" and self.record.strata is not None
         self.split_labels = labels if self.splits_by_labels and has_labels else []
-        self.validated = validated
         written = Counter(self.table.aliases.get(column, column) for column in self.table.header.names)
         for column in (*self.features, *self.labels, *split):
             if column not in self.position:
@@ -415,8 +412,6 @@ class Table:
             got = "as many with other cells" if expected[0] == actual[0] else f"{actual[0]:,}"
             rows = counted(int(expected[0]), "row")
             problem = f"expected the {rows} of training, got {got}; give the table as training read it"
-        elif self.validated and self.subset == "train":
-            problem = "the checkpoint does not record which rows were for validation; resume the run for a step"
         else:
             return
         raise DataError(f"{self.table.name}: cannot find the rows for --rows {self.subset}: {problem}, or take --rows all")

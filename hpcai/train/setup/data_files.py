@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -15,7 +14,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.data import older, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.loading.ranks import CommunicatorRanks
-from hpcai.data.text import BYTES, FILE, Tokens
+from hpcai.data.text import BYTES, FILE, Tokens, require_one_vocabulary
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.groups import DataSettings
@@ -95,14 +94,7 @@ def _require_one_tokenizer(settings: DataSettings, weights: str | None) -> None:
         paths.append(Path(settings.tokenizer) / FILE if Path(settings.tokenizer).is_dir() else Path(settings.tokenizer))
     with contextlib.suppress(CheckpointError):
         paths += [finding.find_file(finding.newest(weights).path, FILE)] if weights else []
-    vocabularies = []
-    for path in paths:
-        with contextlib.suppress(ValueError, LookupError, TypeError):  # reported where the tokenizer is read
-            vocabularies += [(path, json.loads(path.read_bytes())["model"]["vocab"])] if path and path.is_file() else []
-    if other := next((path for path, vocabulary in vocabularies if vocabulary != vocabularies[0][1]), None):
-        raise UsageError(
-            f"expected the vocabulary of {vocabularies[0][0]}, got another in {other}; make the token files with that"
-        )
+    require_one_vocabulary(paths)
 
 
 def _open(settings: DataSettings, comm: Communicator, vocabulary: int, warnings: list[str]) -> list[FileSource]:
@@ -123,7 +115,9 @@ def _open(settings: DataSettings, comm: Communicator, vocabulary: int, warnings:
     indexes = index.build_splits(places, reading, Storage(), ranks, held_out.training_splits)
     ranks.on_all(lambda: media.require_for([column for split in indexes.values() for column in split.columns]))
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
-    divided = ranks.share(lambda: held_out.divide(indexes, settings.reading.validation))
+    divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
+    holds_out = settings.reading.validation is not None or not held_out.has_test_files(indexes)
+    divided = ranks.share(divide) if holds_out else divide()
     train, *others = feed.feeds_within(divided, ranks, limit)
     return [file_source.FileSource(train, window=train.default_window()), *map(file_source.FileSource, others)]
 

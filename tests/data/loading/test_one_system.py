@@ -300,6 +300,19 @@ def test_the_predict_command_reads_token_files(tmp_path):
     arguments = [trained.checkpoint, "--data", str(folder), "--rows", "test", "--summary", str(tmp_path / "summary.json")]
     assert predict_command(arguments, threads.alone()) == 0
     assert json.loads((tmp_path / "summary.json").read_text())["test_loss"] == pytest.approx(trained.summary["test_loss"])
+    content = json.loads((folder / "tokenizer.json").read_text())
+    content["model"]["vocab"] |= {"!": 1, '"': 0}
+    (folder / "tokenizer.json").write_text(json.dumps(content))
+    with pytest.raises(UsageError, match="expected the vocabulary of"):
+        predictions(trained, str(folder))
+
+
+def test_predictions_on_files_warn_of_the_transforms_of_training(tmp_path, capfd):
+    folder = write(tmp_path / "set", rows=table(40, 0))
+    doubled = [lambda sample, rng: sample | {"mass": 2 * sample["mass"]}]
+    trained = fit(1, lambda comm: [hpcai.data.loader(folder, 100, comm, transform=doubled)] * 2, tmp_path / "run")
+    predictions(trained, folder)
+    assert "trained on samples after transforms" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -163,12 +163,10 @@ def test_a_changed_table_has_no_rows_of_training(frame, subset, hash_bits):
     assert len(inputs(frame.astype({"p": "f4"}).drop(columns="y"), encoding, subset=subset)) == encoding["rows"][subset][0]
 
 
-def test_a_checkpoint_without_a_record_refuses_what_it_cannot_know(frame):
+def test_a_checkpoint_without_a_record_finds_its_test_rows(frame):
     dataset = read(frame, validation=VALIDATION)
     del dataset.encoding["rows"]
     assert_finds(frame, dataset, "test")
-    with pytest.raises(DataError, match="does not record"):
-        inputs(frame, dataset.encoding, subset="train", validated=True)
 
 
 def test_given_test_rows_are_the_test_rows(frame):
