@@ -311,7 +311,7 @@ def test_sources_without_one_format_are_refused(tmp_path):
     with pytest.raises(DataError, match="but there is none"):
         files.whole(tmp_path / "*.parquet")
     (tmp_path / "a.csv").write_text("a\n1\n")
-    with pytest.raises(DataError, match="expected Parquet, .* got a.csv; for a CSV table see"):
+    with pytest.raises(DataError, match="expected Parquet, .* got a.csv; for CSV tables give --data csv:PATH"):
         files.whole(tmp_path)
     (tmp_path / "a.csv").unlink()
     files.parquet(tmp_path, [3])
