@@ -15,8 +15,9 @@ from tests.file_calls import STRACE, calls_below, require_strace
 
 pytestmark = [pytest.mark.slow, needs_mpirun, pytest.mark.skipif(not native.is_native(), reason="the kernels are not built")]
 
-MAX_CALLS_TO_TRAIN = 2900
+MAX_CALLS_TO_TRAIN = 2700
 MAX_CALLS_TO_SUM = 1900
+MAX_EXTRA_CALLS_ON_ROOT = 400  # rank 0 alone reads the versions of packages
 
 NOT_IMPORTED = ("numba", "llvmlite", "pyarrow", "yaml", "scipy", "pandas", "torch")
 ENVIRONMENT = (sys.prefix, sys.base_prefix, sysconfig.get_path("stdlib"), Path(PACKAGE_DIR).parent)
@@ -61,7 +62,7 @@ def test_a_start_makes_few_file_calls_and_writes_nothing(name, tmp_path):
     limit = MAX_CALLS_TO_SUM if name == "allreduce" else MAX_CALLS_TO_TRAIN
     print(f"{name}: {len(first)} file calls on rank 0, {len(other)} on rank 1")
     assert 500 < len(other) <= limit
-    assert len(first) <= limit
+    assert len(first) <= len(other) + MAX_EXTRA_CALLS_ON_ROOT
     packages = {match[1] for call in first + other if (match := re.search(r"site-packages/(\w+)/__init__", call.path))}
     assert "numpy" in packages
     assert packages.isdisjoint(NOT_IMPORTED)

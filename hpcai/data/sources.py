@@ -9,7 +9,6 @@ import gzip
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from importlib import resources
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -382,7 +381,7 @@ def digits() -> Dataset:
     >>> digits().x_train.shape, digits().x_test.shape
     ((1438, 64), (359, 64))
     """
-    raw = gzip.decompress(resources.files("hpcai.data").joinpath("digits.csv.gz").read_bytes())
+    raw = gzip.decompress(Path(__file__).with_name("digits.csv.gz").read_bytes())
     cells = np.loadtxt(raw.decode().splitlines(), delimiter=",", dtype=np.uint8)
     x, y, test = np.ascontiguousarray(cells[:, :64]), cells[:, 64].astype(np.int64), np.arange(len(cells)) % 5 == 4
     return Dataset("digits", x[~test], y[~test], x[test], y[test], shape=(8, 8), classes=10, scale=1 / 8, shift=-1.0)

@@ -1,4 +1,7 @@
-"""Strategies by the names that --strategy accepts; STRATEGIES is their table."""
+"""Strategies by the names that --strategy accepts; STRATEGIES is their table.
+
+A strategy's modules are imported when it is chosen, since each module costs every rank's start some file calls.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +20,7 @@ from hpcai.optim import optimizers
 from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS, Optimizer
 from hpcai.reduce.bucket import BucketReducer
 from hpcai.reduce.named import codec_by_name
-from hpcai.strategies.decentralised import gossip
-from hpcai.strategies.decentralised.local_sgd import ExchangePlan, fragment_layout, outer
-from hpcai.strategies.decentralised.push_sum import push_sum
-from hpcai.strategies.decentralised.replicas import diverging
 from hpcai.strategies.decentralised.topology import TOPOLOGIES, spectral_gap
-from hpcai.strategies.hogwild import hogwild
-from hpcai.strategies.parameter_server.asynchronous import asynchronous_servers
-from hpcai.strategies.parameter_server.pushes import PushCompression
-from hpcai.strategies.parameter_server.synchronous import synchronous_servers
 from hpcai.strategies.strategy import Strategy
 from hpcai.strategies.wrappers.redundant import redundant
 
@@ -61,12 +56,16 @@ class StrategyInputs(NamedTuple):
 
     def replicas(self, background: bool = False) -> Strategy:
         """Return `inner` in replicas that diverge. background: whether a thread exchanges data while a replica computes."""
+        from hpcai.strategies.decentralised.replicas import diverging
+
         return diverging(self.inner, self.warmup, background, self.elastic)
 
 
 def _by_rounds(
     inputs: StrategyInputs, argument: str, optimizer: Optimizer, lr: float, count: int, delay: int, alpha: float
 ) -> Strategy:
+    from hpcai.strategies.decentralised.local_sgd import ExchangePlan, fragment_layout, outer
+
     layout, cuts = fragment_layout(inputs.layout, count)
     plan = ExchangePlan(int(argument), cuts, delay, alpha if delay else 0.0)
     return outer(inputs.replicas(background=delay > 0), plan, optimizer, lr, inputs.reducers(layout, cuts))
@@ -84,6 +83,8 @@ def _diloco(
 
 
 def _gossip(inputs: StrategyInputs, argument: str, global_every: int, gossip_rate: float | None) -> Strategy:
+    from hpcai.strategies.decentralised import gossip
+
     compress, seed = inputs.compression.compress, inputs.compression.seed
     codec = codec_by_name(compress, seed=seed)
     if codec is None:
@@ -92,7 +93,23 @@ def _gossip(inputs: StrategyInputs, argument: str, global_every: int, gossip_rat
     return gossip.choco(inputs.replicas(), TOPOLOGIES[argument], codec, rate, global_every)
 
 
+def _push_sum(inputs: StrategyInputs, argument: str) -> Strategy:
+    from hpcai.strategies.decentralised.push_sum import push_sum
+
+    return push_sum(inputs.replicas(background=True))
+
+
+def _hogwild(inputs: StrategyInputs, argument: str) -> Strategy:
+    from hpcai.strategies.hogwild import hogwild
+
+    return hogwild()
+
+
 def _servers(inputs: StrategyInputs, argument: str, servers: int, pulls: str) -> Strategy:
+    from hpcai.strategies.parameter_server.asynchronous import asynchronous_servers
+    from hpcai.strategies.parameter_server.pushes import PushCompression
+    from hpcai.strategies.parameter_server.synchronous import synchronous_servers
+
     compress, seed, smallest, feedback = inputs.compression
     codec = codec_by_name(compress, seed=seed)
     coding = None if codec is None else PushCompression(codec, smallest, feedback)
@@ -159,7 +176,7 @@ STRATEGIES = {
     ),
     "gossip:async": Choice(
         "no replica waits for another: each makes as many steps as it can, and averages with a peer by push-sum",
-        lambda inputs, argument: push_sum(inputs.replicas(background=True)),
+        _push_sum,
         {"strategy_warmup_steps": 0},
         requires={**_DIVERGING, **_NOT_ELASTIC, **WHOLE_MODEL, "compress": "none"},
         source="arXiv:1811.10792",
@@ -188,7 +205,7 @@ STRATEGIES = {
     ),
     "hogwild": Choice(
         "the ranks of a node change the same parameters at once, without locks; for --model logistic and fm",
-        lambda inputs, argument: hogwild(),
+        _hogwild,
         requires={
             "model": because(SPARSE, "ranks overwrite each other's updates unless a step touches few parameters"),
             "optimizer": "sgd",  # a plain step for each sample, which also rules out the options below
