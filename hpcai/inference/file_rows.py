@@ -46,7 +46,7 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -
     Raises: UsageError, DataError, on all ranks.
     """
     memory = memory_limit(None, ranks)
-    options = ReadOptions(memory // 2)
+    options = ReadOptions(memory // 2, as_table=True)
     if context := restored.inputs.context:
         options = options._replace(context=context, token_dtype=encoders.token_dtype(restored.inputs.classes))
     choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
@@ -139,6 +139,8 @@ class FileParts:
             self._targets = encoders.ClassTargets(label, classes, stated)
         elif label and labelled:
             self._targets = encoders.NumberTargets(label, spec)
+        if label and self._targets and (marks := spec.encoding.get("missing")):
+            self._targets = functools.partial(encoders.without_missing_labels, label, marks, self._targets)
         if not spec.inputs:
             self._inputs = encoders.input_columns(first, label, where)
             if not self._inputs:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from fnmatch import fnmatch
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -46,7 +47,8 @@ class PartedData(NamedTuple):
 
     parts: yields the function that reads each part, in the same order on all ranks. identity: distinguishes this data from other
     data, as JSON. numbered: whether parts carry their row numbers. bytes_per_token: the mean, for text. kept: the columns of a
-    table that go into the output, as Arrow arrays without rows. style: how a CSV file is written.
+    table that go into the output, as Arrow arrays without rows. style: how a CSV file is written. would_read: whether a file
+    at this resolved path would be read as samples.
     """
 
     parts: Callable[[], Iterator[ReadChunk]]
@@ -55,6 +57,7 @@ class PartedData(NamedTuple):
     bytes_per_token: float = 1.0
     kept: Mapping[str, Any] = {}
     style: CsvStyle = CsvStyle()
+    would_read: Callable[[Path], bool] | None = None
 
 
 class RowSelection(NamedTuple):
@@ -87,6 +90,9 @@ def _full_name(data: str, restored: Restored, selection: RowSelection) -> str:
         return f"token-files:{place}"
     if kind == "csv" and selection.subset == "test" and "files" in restored.encoding:
         return f"data-files:{place}"
+    is_guessed_table = kind == "csv" and spec != data
+    if is_guessed_table and "files" in restored.encoding and sources.forms_for(restored.encoding) == ("arrays", "images"):
+        return f"data-files:{place}"
     return spec
 
 
@@ -115,7 +121,14 @@ def _open_files(spec: str, restored: Restored, selection: RowSelection, comm: Co
     files = ranks.on_all(lambda: file_rows.FileParts(rows, restored, selection.labelled, selection.keep, size, by_position))
     identity = [spec, selection.subset, selection.labelled, held_out.identity_of(rows.samples), [*files.kept], size]
     bytes_per_token = ranks.on_root(lambda: _bytes_per_token(next(files.parts())(), restored)) if is_text else 1.0
-    return PartedData(files.parts, identity, rows.is_subset and not is_text, bytes_per_token, files.kept)
+    would_read = partial(_is_listed, place, rows.samples.format.suffixes)
+    return PartedData(files.parts, identity, rows.is_subset and not is_text, bytes_per_token, files.kept, would_read=would_read)
+
+
+def _is_listed(place: str, suffixes: tuple[str, ...], path: Path) -> bool:
+    """Return whether a folder or pattern takes a file at this path for samples."""
+    root = Path(place).resolve()
+    return path.name.lower().endswith(suffixes) and (path.is_relative_to(root) or fnmatch(str(path), str(root)))
 
 
 def _bytes_per_token(first: Chunk, restored: Restored) -> float:

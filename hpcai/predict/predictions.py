@@ -101,6 +101,8 @@ def predictions(
     store.format.streams(work.empty_columns)  # refuses columns that the format cannot hold
     if isinstance(data, str) and store.output in [path.resolve() for path in data_files(data, data_dir)]:
         raise UsageError(f"--output {output} is the file of the data; give another name")
+    if work.data.would_read and work.data.would_read(store.output):
+        raise UsageError(f"--output {output} would be among the files of the data; write it to another folder")
     done, store.claims = comm.on_root(store.begin)
     try:
         with blas.one_thread():  # so that the file has the same bytes on any number of ranks

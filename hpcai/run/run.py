@@ -264,12 +264,12 @@ class Run:
             raise _outside("log")
         self._exchange.log(values)
 
-    def print(self, text: str) -> None:
-        """Print a line on rank 0's stdout, without disturbing the progress line. Other ranks print nothing."""
+    def print(self, *values: object) -> None:
+        """Print values as a line on rank 0's stdout, without disturbing the progress line. Other ranks print nothing."""
         if self.comm.rank == 0:
             self.events.erase_line()
             with unfailing("stdout"):
-                print(text, flush=True)
+                print(*values, flush=True)
 
     def request_checkpoint(self) -> None:
         """Have a checkpoint written after this step. Any rank may call it."""

@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import one_line
+from hpcai.core.text import name_list, one_line
 from hpcai.core.xp import Array
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.transforms import as_column as as_column
@@ -83,7 +83,7 @@ class FileColumn(NamedTuple):
         if self.kind != "numbers":
             return f"list of {self.dtype}" if self.kind == "list" else self.kind
         numbers = f"{self.dtype} {self.shape}" if self.shape else str(self.dtype)
-        return f"{numbers}, {len(self.classes)} classes" if self.classes else numbers
+        return f"{numbers}, {len(self.classes)} classes ({name_list(self.classes)})" if self.classes else numbers
 
 
 def of_schema(schema: pa.Schema) -> tuple[FileColumn, ...]:
@@ -150,6 +150,16 @@ def is_list(arrow_type: pa.DataType) -> bool:
 
 def _is_time(arrow_type: pa.DataType) -> bool:
     return bool(pa.types.is_timestamp(arrow_type) or pa.types.is_date(arrow_type) or pa.types.is_duration(arrow_type))
+
+
+def times_as_in_tables(values: Any) -> Any:
+    """Return Arrow's timestamps with a zone in their local time, and its times of day as texts. Other values stay as they are."""
+    arrow_type = getattr(values, "type", None)
+    if arrow_type is None:
+        return values
+    if pa.types.is_timestamp(arrow_type) and arrow_type.tz:
+        return pa.compute.local_timestamp(values)
+    return values.cast(pa.string()) if pa.types.is_time(arrow_type) else values
 
 
 def with_gaps(column: FileColumn) -> FileColumn:

@@ -15,7 +15,7 @@ from hpcai.data import arrays
 from hpcai.data.dataset import unseen_warnings
 from hpcai.data.loading.batches import SAMPLE_RATE
 from hpcai.data.loading.formats.npy import TOKENS
-from hpcai.data.preprocessing import encoded, outputs_of
+from hpcai.data.preprocessing import encoded, is_number, outputs_of
 from hpcai.data.spec import DataSpec, class_positions, match_columns
 from hpcai.errors import DataError, UsageError
 
@@ -196,6 +196,21 @@ class NumberTargets:
             expected = counted(self.outputs, "finite number")
             raise DataError(f"column {self.name!r}: expected {expected} for each sample, got {short_repr(cells[0])}")
         return encoded(values, self.label) if self.label else values.astype(np.float64)
+
+
+def without_missing_labels(name: str, marks: Sequence[str], targets: Callable[[Columns], Array], batch: Columns) -> Array:
+    """Return targets(batch). Raises: DataError for a label that is one of the marks of --missing-values."""
+    cells = _column(batch, name).reshape(-1)
+    if cells.dtype.kind in "uif":
+        found = cells[np.isin(cells, np.array([float(mark) for mark in marks if is_number(mark)]))].tolist()
+    else:
+        found = [cell for cell in cells.tolist() if isinstance(cell, str) and cell in marks]
+    if found:
+        raise DataError(
+            f"column {name!r}: expected a label, got {short_repr(found[0])}, which --missing-values declares missing; "
+            "remove such samples, or give csv:PATH, which can leave them out"
+        )
+    return targets(batch)
 
 
 def token_windows(name: str, vocabulary: int, batch: Columns) -> tuple[Array, Array]:

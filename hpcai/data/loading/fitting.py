@@ -20,7 +20,7 @@ from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.index import SourceIndex
 from hpcai.data.loading.survey import DECODED_AT_ONCE, survey
 from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import MAX_ENCODED_COLUMNS, MAX_REQUESTED_CLASSES, are_classes, make_targets
+from hpcai.data.preprocessing import MAX_ENCODED_COLUMNS, MAX_REQUESTED_CLASSES, are_classes, is_number, make_targets
 from hpcai.data.spec import DataSpec, choose_label, classes_like, column_positions, has_other_target, scale_fields
 from hpcai.errors import DataError, UsageError
 from hpcai.ops import random
@@ -51,6 +51,9 @@ INPUTS = "input_columns"
 """The field of an encoding with the columns of numbers that the model takes."""
 
 MAX_CLASSES = MAX_REQUESTED_CLASSES
+
+BLANK_LABELS = ("", "N/A", "n/a", "NaN", "nan", "NULL", "null", "?")
+"""Names of classes that probably stand for a missing label."""
 
 _TOO_MANY = Ellipsis
 """Stands for more than MAX_CLASSES values in a set. No column has it, and it keeps its identity in a pickle."""
@@ -190,6 +193,12 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
 
     if cells.ndim > 2 or cells.dtype.kind not in "buif":
         raise DataError(f"column {name!r}: expected numbers to predict, got {cells.dtype} of shape {cells.shape[1:]}")
+    classes = stated_classes(rows.source.feed.index, name)
+    if all(map(is_number, classes)) and any(float(text) != position for position, text in enumerate(classes)):
+        raise UsageError(
+            f"column {name!r}: expected numbers to predict, got the classes {name_list(classes)}, which are stored by position; "
+            "store the numbers in a column of their own, or leave --task out"
+        )
     if cells[0].size > 1:
         return FittedLabel(name, cells[0].size, None, notes=notes)
     encoding = {"name": name, "kind": "number"}
@@ -323,6 +332,8 @@ def with_classes(label: FittedLabel, by_split: Sequence[list[Any]], samples: int
     if is_guessed and are_names == {False} and len(classes) > 2 and not _look_like_classes(classes, samples):
         count = counted(len(classes), "different integer")
         warnings.append(f"column {label.name!r} has {count}, which count as classes; --task regression takes them as numbers")
+    if blanks := [repr(name) for name in classes if name in BLANK_LABELS]:
+        warnings.append(f"column {label.name!r} has {name_list(blanks)} as a class; remove those samples if it means missing")
     if options.model.classes:
         classes = classes_like(options.model, classes)
     return label._replace(encoding=(label.encoding or {}) | {"values": classes}, warnings=tuple(warnings))

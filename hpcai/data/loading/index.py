@@ -160,6 +160,8 @@ class SourceIndex:
             stop += count
             if stop > expected or (stop < expected and is_one_part):
                 break
+            if self.format.options.as_table:
+                values = {name: forms.times_as_in_tables(cells) for name, cells in values.items()}
             values |= {column.name: partitions.cells_of(shard.files[0], column, count) for column in self.partitions}
             rows = forms.held_rows(self.columns, values, count)
             yield forms.taken(rows, kept[(start <= kept) & (kept < stop)] - start) if len(kept) else rows

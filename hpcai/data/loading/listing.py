@@ -75,6 +75,7 @@ class Listing:
             for _, entries in found
             for entry in entries
         ]
+        self._drop_runs()
         self._choose_format(storage, form)
         self._drop_links({entry.path: entry.real for _, entries in found for entry in entries if entry.real})
         if self.form.splits_by_folder:
@@ -92,6 +93,15 @@ class Listing:
         for file in self.files:
             (self.left_out[reason] if applies(file) else kept).append(file)
         self.files = kept
+
+    def _drop_runs(self) -> None:
+        """Leave out the folders of hpcai's own runs, whose metrics would pass for samples."""
+        folders_of = {
+            name: {file.name.removesuffix(name) for file in self.files if file.name.endswith(f"/{name}")}
+            for name in ("metrics.jsonl", ".lock")
+        }
+        if runs := tuple(folders_of["metrics.jsonl"] & folders_of[".lock"]):
+            self._drop("of training runs", lambda file: file.name.startswith(runs))
 
     def _has_part(self, file: DataFile, pattern: re.Pattern[str]) -> bool:
         """Return whether a file or one of its folders has such a name, and the user has not written that name."""

@@ -118,7 +118,10 @@ def _of_columns(sources: Sequence[FileSource], options: FileOptions) -> Dataset:
         else:
             encode = ArrayInputs(spec, inputs.names, inputs.first, np.int64 if gives_integers else options.dtype)
         source.gives_integers = gives_integers
-        source.convert = functools.partial(encoders.sample_of, encode, _targets(source, label, spec))
+        targets = _targets(source, label, spec)
+        if marks := spec.encoding.get("missing"):
+            targets = functools.partial(encoders.without_missing_labels, label.name, marks, targets)
+        source.convert = functools.partial(encoders.sample_of, encode, targets)
     return dataset
 
 

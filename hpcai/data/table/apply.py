@@ -256,6 +256,10 @@ def feature_encoder(encoding: Encoding) -> Callable[[Mapping[str, Array]], tuple
     def encode(batch: Mapping[str, Array]) -> tuple[Array, Unseen]:
         sources, nested = find(tuple(batch))
         by_name = {column: batch[name] for column, name in sources.items()}
+        if arrays := [column for column, values in by_name.items() if values.ndim > 1]:
+            raise DataError(
+                f"column {arrays[0]!r}: expected single values, as in training, got arrays; give the files as csv:PATH"
+            )
         rows = len(next(iter(by_name.values())))
         fields = formats.flat_arrays({sources[column]: by_name[column] for column in nested})
         for column in nested:

@@ -108,7 +108,8 @@ def _open(settings: DataSettings, comm: Communicator, vocabulary: int, warnings:
 
     ranks = CommunicatorRanks(comm)
     limit = loader.memory_limit(settings.loader.memory, ranks)
-    reading = ReadOptions(limit // 2, skip_broken=settings.loader.skip_broken, ignore=tuple(settings.reading.ignore))
+    ignored = tuple(settings.reading.ignore)
+    reading = ReadOptions(limit // 2, skip_broken=settings.loader.skip_broken, ignore=ignored, as_table=True)
     if vocabulary:
         reading = reading._replace(context=settings.reading.context, token_dtype=encoders.token_dtype(vocabulary))
     places = listing.places_of(sources.place_of(settings.source, settings.folder))

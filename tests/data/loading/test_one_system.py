@@ -333,3 +333,74 @@ def test_a_folder_needs_no_prefix(tmp_path, monkeypatch, names, kind):
         (tmp_path / "set" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "set" / name).touch()
     assert sources.with_kind("set") == f"{kind}:set"
+
+
+@pytest.mark.parametrize("kind", ["zone", "time of day"])
+def test_times_mean_the_same_in_a_folder_and_in_its_file(tmp_path, kind):
+    hours = np.arange(120) % 24
+    times = pa.array(1_704_096_000 + 3600 * hours, pa.timestamp("s", "-08:00"))  # from midnight there
+    if kind == "time of day":
+        times = pa.array(3_600_000_000 * (hours // 6 * 6), pa.time64("us"))
+    rows = pa.table({"when": times, "label": np.where(hours < 12, "am", "pm")})
+    folder = write(tmp_path / "set", rows=rows)
+    trained = fit(1, folder, tmp_path / "a", epochs=10, lr=0.05)
+    expected = trained.predict(rows).tolist()
+    assert np.mean(np.array(expected) == rows["label"].to_numpy()) > 0.8
+    for data in (folder, f"{folder}/rows.parquet"):
+        predicted = predictions(trained, data)
+        assert (predicted.columns["prediction"].tolist(), predicted.unseen) == (expected, {})
+
+
+def test_a_label_that_is_declared_missing_is_refused(tmp_path):
+    complete = pa.table({"x": np.linspace(0, 1, 40), "label": np.linspace(1, 2, 40)})
+    marked = complete.set_column(1, "label", pa.array(np.resize([1.5, -200.0], 40)))
+    folder = write(tmp_path / "marked", rows=marked)
+    with pytest.raises(DataError, match="got -200.0, which --missing-values declares missing"):
+        fit(1, folder, tmp_path / "a", missing_values="-200")
+    trained = fit(1, write(tmp_path / "complete", rows=complete), tmp_path / "b", missing_values="-200")
+    with pytest.raises(DataError, match="which --missing-values declares missing"):
+        predictions(trained, folder)
+
+
+def test_a_class_that_looks_missing_gets_a_warning(tmp_path, capfd):
+    rows = pa.table({"x": np.linspace(0, 1, 30), "label": ["ant", "bee", "N/A"] * 10})
+    fit(1, write(tmp_path / "set", rows=rows), tmp_path / "run")
+    assert "has 'N/A' as a class" in capfd.readouterr().err
+
+
+def test_the_positions_of_class_folders_are_no_regression_target(tmp_path):
+    pytest.importorskip("PIL")
+    from PIL import Image
+
+    for age in ("20", "40"):
+        (tmp_path / "photos" / age).mkdir(parents=True)
+        for number in range(5):
+            Image.new("RGB", (4, 4), (int(age), number, 0)).save(tmp_path / f"photos/{age}/{number}.png")
+    with pytest.raises(UsageError, match="expected numbers to predict, got the classes 20, 40"):
+        fit(1, str(tmp_path / "photos"), tmp_path / "run", batch=4, task="regression")
+
+
+@pytest.mark.parametrize("data", ["set", "set/*.parquet"])
+@pytest.mark.parametrize("name", ["rows.parquet", "new.parquet"])
+def test_predictions_are_not_written_among_their_samples(tmp_path, data, name):
+    rows = table(40, 0)
+    trained = fit(1, write(tmp_path / "set", rows=rows), tmp_path / "run")
+    with pytest.raises(UsageError, match="would be among the files of the data"):
+        predictions(trained, f"{tmp_path}/{data}", output=tmp_path / "set" / name)
+    assert pq.read_table(tmp_path / "set") == rows
+
+
+def test_a_model_of_vectors_predicts_one_of_its_files(tmp_path):
+    rows = pa.table({"vector": [[number % 4 / 4, 1.0] for number in range(40)], "label": NUMBERS})
+    folder = write(tmp_path / "set", rows=rows)
+    trained = fit(1, folder, tmp_path / "a")
+    expected = predictions(trained, folder).columns["prediction"].tolist()
+    assert predictions(trained, f"{folder}/rows.parquet").columns["prediction"].tolist() == expected
+    with pytest.raises(DataError, match="expected single values, as in training, got arrays"):
+        predictions(fit(1, f"{folder}/rows.parquet", tmp_path / "b"), folder)
+
+
+def test_the_files_of_a_run_below_the_data_are_no_samples(tmp_path):
+    folder = write(tmp_path / "set", "jsonl", rows=table(40, 0))
+    trained = fit(1, folder, tmp_path / "set/runs/first")
+    assert predictions(trained, folder, labels=False).rows == 40

@@ -86,7 +86,7 @@ def test_features_that_f16_does_not_hold_are_refused(tmp_path, name):
             "--label-column y",
             "--label-column y needs --data csv:PATH or data-files:PATH, got --data digits",
         ),
-        ("--categorical-columns y --data npz:a.npz", "needs --data csv:PATH, got --data npz:a.npz"),
+        ("--categorical-columns y --data npz:a.npz", "needs --data csv:PATH or data-files:PATH, got --data npz:a.npz"),
         (
             "--task regression",
             "needs --data csv:PATH, npz:PATH, svmlight:PATH or data-files:PATH, got --data digits; other data have a fixed task",

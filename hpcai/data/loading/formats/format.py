@@ -23,6 +23,7 @@ class ReadOptions(NamedTuple):
     """How files are read; see `loader`. block_limit: the most bytes of a block.
 
     verify: whether to make the checks too that read whole files at the start.
+    as_table: whether times are read as the reader of tables does; see `columns.times_as_in_tables`.
     """
 
     block_limit: int
@@ -34,6 +35,7 @@ class ReadOptions(NamedTuple):
     skip_broken: bool = False
     ignore: tuple[str, ...] = ()
     verify: bool = False
+    as_table: bool = False
 
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""
