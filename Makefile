@@ -55,6 +55,9 @@ GPU_TESTS = $(sort $(wildcard tests/cuda/test_*.py) $(shell grep -rlE --include=
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
 
+# Variables for the three longest suites beside test-all. CI sets HPCAI_SHARE here on a slow machine.
+LONG_SUITES ?=
+
 .PHONY: train doctor test test-all lint types unit mpi-test command-test shared-jobs-test pages-test docs slurm-test slurm-scripts dist asan tsan compilers cupy-wheel cupy-test gpu-histories volta-test numba-cuda-test torch-test torch-versions oracle-test torch-suite big many-hosts fuzz fuzz-inputs coverage mutants mutants-kernels mutants-cuda torture serve-torture bench bench-mpis gpu-check gpu-wheels clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
@@ -110,7 +113,7 @@ asan: $(VENV)/dev-$(MPI)  ## tests of the kernels' callers with AddressSanitizer
 	cmake --build build/asan/kernels
 	rm -rf build/asan/tree && mkdir build/asan/tree && cp -rp hpcai tests bench pyproject.toml build/asan/tree
 	rm -f build/asan/tree/hpcai/_native*.so && cp build/asan/kernels/_native*.so build/asan/tree/hpcai
-	cd build/asan/tree && $(SANITIZED) pytest -n 2 --timeout 600 -k "not test_collectives or (node and -3])" $(CHECKED)
+	cd build/asan/tree && $(LONG_SUITES) $(SANITIZED) pytest -n 2 --timeout 600 -k "not test_collectives or (node and -3])" $(CHECKED)
 	cd build/asan/tree && HPCAI_SHARE=1 mpirun -n 3 env $(SANITIZED) pytest -q tests/comm/executors tests/comm/test_fuzz.py
 
 tsan:  ## the node's collectives with ThreadSanitizer, on ranks that are threads
@@ -144,7 +147,7 @@ numba-cuda-test: $(VENV)/dev-$(MPI)  ## the example of a codec in Numba CUDA: co
 torch-test: $(VENV)/dev-$(MPI)  ## tests of the backend for PyTorch (installs torch)
 	pip install -q --no-compile torch==2.13.0 expecttest transformers accelerate lightning torchdata
 	for n in 2 3; do mpirun -n $$n pytest tests/torch || exit 1; done
-	pytest -n 2 tests/torch
+	$(LONG_SUITES) pytest -n 2 tests/torch
 	pytest tests/comm/test_shared_jobs.py -k pytorch
 	pytest -n 2 tests/test_pages.py -k torch
 
@@ -161,7 +164,7 @@ oracle-test: $(VENV)/dev-$(MPI)  ## tests that compare with PyTorch, transformer
 	pip install -q torch==2.13.0 transformers scikit-learn jax librosa opacus peft langchain-openai
 	pip install -q datasets webdataset s3fs  # datasets may need an older fsspec, and s3fs must match that
 	pip install -q --no-deps byzfl==0.0.11
-	pytest -n 2 $$(grep -rlE --include=*.py 'importorskip\((library|"(torch|transformers|sklearn|tokenizers|librosa|datasets|webdataset))' tests | grep -vE 'tests/torch/|test_shared_jobs')
+	$(LONG_SUITES) pytest -n 2 $$(grep -rlE --include=*.py 'importorskip\((library|"(torch|transformers|sklearn|tokenizers|librosa|datasets|webdataset))' tests | grep -vE 'tests/torch/|test_shared_jobs')
 	HPCAI_SHARE=1 pytest -n 2 tests/test_pages.py tests/run/test_examples.py -k 'jax or (example_is_preempted and torch)'
 
 torch-suite: $(VENV)/dev-$(MPI)  ## PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch)

@@ -1,8 +1,10 @@
 """hpcai on a real Slurm, which is started here: three nodes in namespaces of one machine, under the MPI that lies beside this Python."""
 
+import contextlib
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -171,6 +173,15 @@ def test_a_job_of_higher_priority_preempts_the_run(slurm, tmp_path):
     assert "restarts: 1" in run.log()
 
 
+def kill_orphans(folder):
+    """Kill the ranks that mpirun has left behind, as a site's Slurm does by cgroups. This Slurm finds only a job's descendants."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            arguments = (process / "cmdline").read_bytes()
+            if b"\0hpcai.train\0" in arguments and os.fsencode(folder) in arguments:
+                os.kill(int(process.name), signal.SIGKILL)
+
+
 def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
     """Under Open MPI by mpirun, which ends with 0 when it loses a node."""
     launcher = "mpirun" if OPEN_MPI else "srun-pmi2"
@@ -181,6 +192,7 @@ def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
         time.sleep(2)  # a checkpoint that is being written is complete, and there are no more steps
         if OPEN_MPI:
             run.wait(lambda: "ranks or a node were lost; requeued" in run.log(), "the requeue")
+            kill_orphans(tmp_path)
             time.sleep(2)  # DOWN starts the job at once, which fails in the second of its end
             slurm.run("scontrol", "update", "NodeName=node2", "State=DOWN", "Reason=killed")  # instead of SlurmdTimeout
         run.finish()
