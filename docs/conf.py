@@ -28,7 +28,7 @@ nitpick_ignore_regex = [
         r"hpcai\.(comm\.background\.Deferred|comm\.layout\.NodeLayout|data\.text\.Tokens|reduce\.combine\.ErrorFeedbackState)",
     ),
     ("py:class", r"hpcai\.registry\.(history\.HistoryEntry|reproducing\.Reproduced)"),
-    ("py:class", r"hpcai\.(nn\.transformer\.Transformer|run\.tracked\.declarations\.Declared)"),
+    ("py:class", r"hpcai\.(nn\.transformer\.Transformer|run\.tracked\.declarations\.Declared|data\.source\.SampleSource)"),
 ]
 
 autodoc_typehints_format = "short"

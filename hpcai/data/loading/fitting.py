@@ -439,5 +439,13 @@ def _table_inputs(rows: TrainingRows, names: Sequence[str], others: Sequence[str
         notes = (f"scales and categories are those of {len(rows.ids):,} random training rows", *notes)
     are_plain = all(name in frame and frame[name].dtype.kind in "buif" for name in spec.inputs)
     if spec.is_numeric and are_plain and not options.names_table and not encoding.get("missing"):
+        if not options.model.shape and _are_near_one(rows, spec.inputs):  # as arrays, and as in released versions
+            unscaled = _array_inputs(rows, spec.inputs, False, options, follows_model=False)
+            return unscaled._replace(notes=tuple(_unused_note(others, spec.inputs)), warnings=fitted.warnings)
         encoding = {INPUTS: spec.inputs, "scales": spec.scales}  # so that predictions take arrays of these numbers too
     return FittedInputs(spec.inputs, (fitted.width,), encoding, notes=notes, warnings=fitted.warnings)
+
+
+def _are_near_one(rows: TrainingRows, names: Sequence[str]) -> bool:
+    """Return whether these columns of numbers are all of a size that models learn from without scaling."""
+    return not arrays.far_features(rows.stacked(names).astype(np.float32)).any()

@@ -72,6 +72,16 @@ def test_the_same_rows_in_any_format_give_the_same_model_and_predictions(tmp_pat
             assert predicted.summary["test_loss"] == pytest.approx(expected.summary["test_loss"], rel=1e-5)
 
 
+def test_files_of_numbers_near_one_train_as_their_arrays_do(tmp_path):
+    x = np.random.default_rng(0).normal(2, 1, size=(140, 2)).astype(np.float32)
+    y = (x[:, 0] > 2).astype(np.int64)
+    rows = pa.table({"a": x[:, 0], "b": x[:, 1], "label": y})
+    folder = write(tmp_path / "files", train=rows[:100], test=rows[100:])
+    trained = fit(2, folder, tmp_path / "a")
+    assert_same(fit(1, hpcai.data.from_arrays(x[:100], y[:100], x[100:], y[100:]), tmp_path / "b"), trained)
+    assert trained.predict(rows.select(["b", "a"])).tolist() == trained.predict(x).tolist()
+
+
 def test_a_folder_of_csv_files_predicts_its_test_rows(tmp_path):
     folder = write(tmp_path / "csv", "csv", train=table(90, 0), test=table(20, 1))
     trained = fit(1, folder, tmp_path / "run")

@@ -180,8 +180,8 @@ def test_weights_find_their_columns_by_name_and_an_index_is_no_input(tmp_path):
 @pytest.mark.parametrize(
     "test, message",
     [
-        ({"a": ["x", "y"]}, "test.parquet, sample 0: column 'a': expected a number, as in training, got 'x'"),
-        ({"a": [0.5, np.nan]}, "test.parquet, sample 1: column 'a': expected a number, got a missing value"),
+        ({"a": ["x", "y"]}, "test.parquet, sample 0: column 'a': expected numbers, got 'x'"),
+        ({"a": [0.5, np.nan]}, "test.parquet, sample 1: expected finite numbers in a, got NaN or infinity"),
         ({"label": [-1, -1]}, "a split with none of them"),
     ],
 )
