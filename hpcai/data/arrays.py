@@ -252,6 +252,12 @@ def _inspected(rows: Array) -> Array:
     return np.abs(rows[:: ceil(len(rows) / INSPECTED_ROWS)])
 
 
+def are_pixel_values(x: Array) -> bool:
+    """Return whether numbers of any dtype look like unscaled bytes: integers from 0 to 255, and not only 0 and 1."""
+    are_integers = np.allclose(x, x.round(), atol=1e-3)
+    return bool(are_integers and x.min() > -0.5 and 1 < x.max().round() <= MAX_PIXEL)
+
+
 def far_features(rows: Array) -> Array:
     """Return for each feature whether it is far from 1 in size."""
     inspected = _inspected(rows)

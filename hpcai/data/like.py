@@ -115,7 +115,7 @@ def _has_same_unit(dataset: Dataset, model: DataSpec) -> bool:
     if model.scales:  # a model of a table also takes arrays of standardized features
         return _distance_from_standard(scale_of(model.scales).apply(x)) <= _distance_from_standard(x) + 1
     if model.scale != 1:
-        return bool(np.allclose(x, x.round(), atol=1e-3) and x.min() > -0.5 and 1 < x.max().round() <= arrays.MAX_PIXEL)
+        return arrays.are_pixel_values(x)
     is_in_range = float(np.abs(x).max()) <= MAX_GROWTH * model.encoding.get("largest", 0)
     return bool(is_in_range and (data.scale == 1 or model.encoding.get("whole")))
 

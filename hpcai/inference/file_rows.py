@@ -14,6 +14,7 @@ from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk, ReadChunk, merged_unseen
 from hpcai.data.loading import encoders, fitting, held_out, listing, media
+from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.encoders import Columns
 from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.file_source import FileSource
@@ -168,7 +169,7 @@ class FileParts:
             if kinds[name].kind not in ("numbers", "nullable", "text") or kinds[name].shape:
                 raise UsageError(f"--keep-columns: expected numbers or texts, got {kinds[name]} in {name!r}; leave it out")
         values = self._kept_source.values(ids)
-        return {name: cells.typed(values[name], kinds[name].dtype) for name in self._kept_names}
+        return {name: _as_written(values[name], kinds[name]) for name in self._kept_names}
 
     def parts(self) -> Iterator[ReadChunk]:
         """Yield a reader for each part; the parts depend only on the files."""
@@ -189,6 +190,14 @@ class FileParts:
         ids = np.arange(begin, end)
         numbers = self.rows.samples.original_numbers(ids) if self.rows.is_subset and not self.spec.context else None
         return Chunk(end - begin, take, unseen, numbers, self._kept_cells(ids))
+
+
+def _as_written(values: Array, column: FileColumn) -> Any:
+    """Return kept cells as an Arrow array. Classes get their names, as predictions have; a number without a name is missing."""
+    if not column.classes:
+        return cells.typed(values, column.dtype)
+    names = dict(enumerate(column.classes))
+    return cells.typed(np.array([names.get(number) for number in values.tolist()], object), None)
 
 
 def _label_among(names: Sequence[str], spec: DataSpec, where: str) -> str | None:

@@ -290,7 +290,7 @@ def _open_arrays(name: str, named: dict[str, Array], restored: Restored, selecti
     shape = tuple(encoding["shape"])
     if x.ndim < 1 or (x.shape[1:] or (1,)) != shape or x.dtype.kind not in "buif":
         raise DataError(f"{name}: x is {x.dtype} of shape {x.shape}; the model takes numbers, (n, {', '.join(map(str, shape))})")
-    if x.dtype == np.uint8 and encoding["scale"] == 1 and not {"largest", "columns"} & set(encoding):
+    if x.dtype == np.uint8 and encoding["scale"] == 1 and not {"largest", "columns", "input_columns"} & set(encoding):
         raise DataError(
             f"{name}: x is uint8, but the model was trained on other numbers; if these are the same, give x as float32"
         )

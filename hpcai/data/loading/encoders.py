@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
+from decimal import Decimal
 from typing import Any
 
 import numpy as np
@@ -57,7 +58,7 @@ def stacked(batch: Columns, names: Sequence[str]) -> Array:
         if cells.dtype != object:
             raise DataError(f"column {name!r}: expected real numbers, got {cells.dtype}")
         for cell in cells:
-            if not isinstance(cell, (int, float, np.number, np.bool_)):
+            if not isinstance(cell, (int, float, Decimal, np.number, np.bool_)):
                 raise DataError(f"column {name!r}: expected numbers, got {short_repr(cell)}")
     if columns[0].ndim > 1:
         return columns[0]

@@ -5,11 +5,12 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Sequence
+from decimal import Decimal
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.text import counted, name_list
+from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.data import arrays
 from hpcai.data.loading import columns as forms
@@ -54,6 +55,8 @@ MAX_CLASSES = MAX_REQUESTED_CLASSES
 
 BLANK_LABELS = ("", "N/A", "n/a", "NaN", "nan", "NULL", "null", "?")
 """Names of classes that probably stand for a missing label."""
+
+ONLY_LABELED = "if these files have no labels, name only the others, as in --data 'FOLDER/train*'"
 
 _TOO_MANY = Ellipsis
 """Stands for more than MAX_CLASSES values in a set. No column has it, and it keeps its identity in a pickle."""
@@ -183,6 +186,8 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
         asked = model.target
     name, notes = choose_label(columns, asked if asked is None or isinstance(asked, str) else ",".join(asked), options.name)
     cells = rows.first[name]
+    if isinstance(cells[0], Decimal):
+        cells = cells.astype(np.float64)
     if not _is_regression(cells, name, options):
         if flat_labels(cells).ndim > 1 or cells.dtype.kind not in "buifOU":
             raise DataError(f"column {name!r}: expected one class for each sample, got {cells.dtype} of shape {cells.shape[1:]}")
@@ -192,7 +197,8 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
         return FittedLabel(name, 0, encoding, _is_transformed(rows, name), notes)
 
     if cells.ndim > 2 or cells.dtype.kind not in "buif":
-        raise DataError(f"column {name!r}: expected numbers to predict, got {cells.dtype} of shape {cells.shape[1:]}")
+        found = short_repr(cells[0]) if cells.dtype == object else f"{cells.dtype} of shape {cells.shape[1:]}"
+        raise DataError(f"column {name!r}: expected numbers to predict, got {found}; store them as numbers")
     classes = stated_classes(rows.source.feed.index, name)
     if all(map(is_number, classes)) and any(float(text) != position for position, text in enumerate(classes)):
         raise UsageError(
@@ -256,7 +262,9 @@ def classes_in(source: FileSource, label: FittedLabel) -> list[Any]:
     else:
         column = _stored_column(index, label.name)
         if column is None:
-            raise DataError(f"{index.name}: expected a column {label.name!r}, as the training data have, got none")
+            raise DataError(
+                f"{index.name}: expected a column {label.name!r}, as the training data have, got none; {ONLY_LABELED}"
+            )
         if column.kind not in ("numbers", "nullable", "text", "list"):
             raise UsageError(f"{index.name}: expected classes as numbers or texts in a column {label.name!r} of the files")
         if column.classes:
@@ -322,7 +330,7 @@ def with_classes(label: FittedLabel, by_split: Sequence[list[Any]], samples: int
     if not all({*by_split[0]} & {*split} for split in by_split):
         raise DataError(
             f"column {label.name!r}: expected the training data's classes in all splits, got a split with none of them; "
-            "for numbers give --task regression"
+            f"for numbers give --task regression; {ONLY_LABELED}"
         )
     warnings = []
     if unlearned := classes[len(by_split[0]) :]:
@@ -390,7 +398,7 @@ def _array_inputs(
     if x.dtype.kind == "f" and (x % 1).any():  # predictions then refuse bytes that have missed the transforms
         inputs.encoding["whole"] = False
 
-    if follows_model and model.scale != 1 and (x.dtype == np.uint8 or not has_arrays):
+    if follows_model and model.scale != 1 and (x.dtype == np.uint8 or not has_arrays or arrays.are_pixel_values(x)):
         return inputs._replace(scale=model.scale, shift=model.shift, notes=("x: scaled as in the checkpoint",))
     if x.dtype == np.uint8:
         return inputs._replace(scale=BYTE_SCALE, shift=BYTE_SHIFT, notes=(f"x: {arrays.SCALED}",))

@@ -49,7 +49,8 @@ class Broken(NamedTuple):
 
     def error(self) -> DataError:
         """Return the error for a user who does not skip."""
-        return DataError(f"{self.place} is broken: {self.reason}; replace it, or skip it with skip_broken=True (--skip-broken)")
+        skipping = "skip_broken=True of a loader, or --skip-broken of train and data shard"
+        return DataError(f"{self.place} is broken: {self.reason}; replace it, or skip it with {skipping}")
 
 
 def count_broken(broken: Sequence[tuple[str, str, int | None]], samples: int) -> str:

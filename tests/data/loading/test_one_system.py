@@ -414,3 +414,60 @@ def test_the_files_of_a_run_below_the_data_are_no_samples(tmp_path):
     folder = write(tmp_path / "set", "jsonl", rows=table(40, 0))
     trained = fit(1, folder, tmp_path / "set/runs/first")
     assert predictions(trained, folder, labels=False).rows == 40
+
+
+def test_decimal_labels_are_numbers_to_predict(tmp_path):
+    def priced(rows, seed):
+        rows = table(rows, seed, "number")
+        return rows.set_column(2, "label", pa.array(rows["label"].to_numpy().round()))
+
+    splits = {"train": priced(230, 0), "test": priced(40, 1)}
+    decimals = {name: rows.set_column(2, "label", rows["label"].cast(pa.decimal128(9, 2))) for name, rows in splits.items()}
+    trained = fit(2, write(tmp_path / "decimals", **decimals), tmp_path / "a")
+    assert_same(fit(1, write(tmp_path / "floats", **splits), tmp_path / "b"), trained)
+    predicted = predictions(trained, str(tmp_path / "decimals"), rows="test")
+    assert predicted.summary["test_loss"] == pytest.approx(trained.summary["test_loss"], rel=1e-5)
+
+
+@pytest.mark.parametrize("dtype", [np.int64, np.float32])
+def test_a_model_of_bytes_scales_the_same_numbers_in_another_dtype(tmp_path, dtype):
+    y = np.arange(200) % 2
+    x = np.random.default_rng(0).integers(100, size=(200, 4, 4)) + 150 * y[:, None, None]
+    for name, stored in (("bytes", np.uint8), ("other", dtype)):
+        (tmp_path / name).mkdir()
+        np.save(tmp_path / name / "x.npy", x.astype(stored))
+        np.save(tmp_path / name / "y.npy", y)
+    first = fit(1, str(tmp_path / "bytes"), tmp_path / "a")
+    second = fit(1, str(tmp_path / "other"), tmp_path / "b", weights=str(tmp_path / "a"), lr=1e-12)
+    assert second.summary["test_loss"] == pytest.approx(first.summary["test_loss"], rel=1e-5)
+
+
+def test_kept_classes_have_their_names(tmp_path):
+    photos = files.photos(tmp_path / "photos")
+    trained = fit(1, str(photos), tmp_path / "run")
+    predictions(trained, str(photos), output=tmp_path / "out.csv", keep_columns=("file", "label"))
+    rows = pyarrow.csv.read_csv(tmp_path / "out.csv").to_pylist()
+    assert {row["label"] for row in rows} == {"cat", "dog"}
+    assert all(row["label"] == row["file"].split("/")[-2] for row in rows)
+
+
+@pytest.mark.parametrize("test_labels", [None, -1])
+def test_test_files_without_labels_are_refused_with_a_way_out(tmp_path, test_labels):
+    train = pa.table({"x": np.linspace(-1, 1, 200), "label": np.arange(200) // 100})
+    test = train.select(["x"]) if test_labels is None else train.set_column(1, "label", pa.array([test_labels] * 200))
+    folder = write(tmp_path / "set", train=train, test=test)
+    with pytest.raises(DataError, match=r"--data 'FOLDER/train\*'"):
+        fit(1, folder, tmp_path / "a")
+    assert fit(1, f"{folder}/train*", tmp_path / "b").summary["test_loss"] > 0
+
+
+@pytest.mark.parametrize("step", [1, 50])
+def test_a_model_of_byte_columns_predicts_their_table(tmp_path, step):
+    k = np.arange(300) % 4
+    rows = pa.table({"a": (step * k).astype("u1"), "c": k.astype("u1"), "label": np.where(k > 1, "high", "low")})
+    folder = write(tmp_path / "set", rows=rows)
+    trained = fit(1, folder, tmp_path / "run", lr=0.05)
+    expected = predictions(trained, folder)
+    predicted = predictions(trained, (rows.select(["c", "a"]).to_pandas(), rows["label"].to_pylist()))
+    assert predicted.columns["prediction"].tolist() == expected.columns["prediction"].tolist()
+    assert predicted.summary["test_loss"] == pytest.approx(expected.summary["test_loss"], rel=1e-5)
