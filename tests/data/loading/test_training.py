@@ -318,7 +318,7 @@ def test_a_column_that_the_test_files_lack_is_named(tmp_path, absent):
 
 
 def test_texts_are_no_targets_of_regression_and_bytes_no_classes(tmp_path):
-    with pytest.raises(DataError, match="column 'label': expected numbers to predict, got object"):
+    with pytest.raises(DataError, match="column 'label': expected numbers to predict, got 'x'"):
         fit(1, tables(tmp_path / "texts", {"a": [0.5, 1.0], "label": ["x", "y"]}), tmp_path / "run", task="regression")
     with pytest.raises(UsageError, match="expected classes as numbers or texts in a column 'label'"):
         fit(1, tables(tmp_path / "bytes", {"a": [0.5, 1.0], "label": [b"x", b"y"]}), tmp_path / "run")
