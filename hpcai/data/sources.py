@@ -335,7 +335,7 @@ def with_kind(spec: str, kind: str = "") -> str:
     if spec in SOURCES or ":" in spec:
         return ""
     path = os.path.expanduser(spec)
-    if os.path.isdir(path) and ("/" in spec or not kind_by_suffix(spec)):
+    if ("/" in spec or not kind_by_suffix(spec)) and os.path.isdir(path):
         return f"{_kind_of_folder(path)}:{spec}"
     if is_pattern(spec) and not os.path.exists(path):
         return f"data-files:{spec}"
