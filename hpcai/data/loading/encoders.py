@@ -202,6 +202,8 @@ class NumberTargets:
 def without_missing_labels(name: str, marks: Sequence[str], targets: Callable[[Columns], Array], batch: Columns) -> Array:
     """Return targets(batch). Raises: DataError for a label that is one of the marks of --missing-values."""
     cells = _column(batch, name).reshape(-1)
+    if len(cells) and isinstance(cells[0], Decimal):
+        cells = cells.astype(np.float64)
     if cells.dtype.kind in "uif":
         found = cells[np.isin(cells, np.array([float(mark) for mark in marks if is_number(mark)]))].tolist()
     else:

@@ -471,3 +471,10 @@ def test_a_model_of_byte_columns_predicts_their_table(tmp_path, step):
     predicted = predictions(trained, (rows.select(["c", "a"]).to_pandas(), rows["label"].to_pylist()))
     assert predicted.columns["prediction"].tolist() == expected.columns["prediction"].tolist()
     assert predicted.summary["test_loss"] == pytest.approx(expected.summary["test_loss"], rel=1e-5)
+
+
+def test_a_decimal_label_that_is_declared_missing_is_refused(tmp_path):
+    prices = pa.array(np.resize([1.5, 2.25, -200.0], 150)).cast(pa.decimal128(9, 2))
+    folder = write(tmp_path / "set", rows=pa.table({"x": np.linspace(-1, 1, 150), "label": prices}))
+    with pytest.raises(DataError, match=r"got -200\.0, which --missing-values declares missing"):
+        fit(1, folder, tmp_path / "run", missing_values="-200")
