@@ -3,9 +3,9 @@
     mpirun -n 2 python -m bench.allreduce -b 4 -e 256M --against mpi,gloo --plot allreduce.png
     python -m bench.allreduce --against best --ranks 2    # all MPIs that are installed, see bench/rivals.py
 
-Neighbouring elements and all ranks differ, and results are checked against an exact sum before anything is timed. Candidates take
+Neighboring elements and all ranks differ, and results are checked against an exact sum before anything is timed. Candidates take
 turns, A B A B; a time is the slowest rank's; medians are reported. algbw = bytes / time, busbw = algbw * 2(P-1)/P. The
-roofline is the same work without any synchronisation: every element read from and written to all P arrays.
+roofline is the same work without any synchronization: every element read from and written to all P arrays.
 """
 
 from __future__ import annotations
@@ -214,7 +214,7 @@ def check(comm: Communicator, x: Array, call: Callable[[], Any], op: str) -> int
 
 
 def roofline(comm: Communicator, x: Array, op: str) -> Callable[[], Any] | None:
-    """Return a call that makes the node all-reduce's memory accesses without synchronisation; None if `x` is not symmetric."""
+    """Return a call that makes the node all-reduce's memory accesses without synchronization; None if `x` is not symmetric."""
     where = comm.addresses(x)
     if where is None:
         return None

@@ -110,9 +110,7 @@ def report(
         print(f"| {name} | " + " | ".join(f"{f(values):.2f} ms" for f in (statistics.median, min, max)) + " |")
     medians = statistics.median(times["with one checkpoint"]) / statistics.median(times["without"]) - 1
     paired = statistics.median(b / a for a, b in pairs) - 1
-    print(
-        f"\nOverhead: {medians:.1%} by medians, {paired:.1%} by neighbouring blocks. The copy, before which a step waits, takes"
-    )
+    print(f"\nOverhead: {medians:.1%} by medians, {paired:.1%} by neighboring blocks. The copy, before which a step waits, takes")
     print(f"{1e3 * statistics.median(copies[1:]):.2f} ms; the thread that writes has a core for {share:.2%} of a block's time.")
 
 

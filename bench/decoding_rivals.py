@@ -70,7 +70,7 @@ def convert(model: str, folder: Path) -> None:
         writer.add_tokenizer_model("none")
         for name, parameter in loaded.named_parameters():
             weight = parameter.detach().numpy()
-            if name.endswith(("q_proj.weight", "k_proj.weight")):  # llama.cpp turns neighbouring elements
+            if name.endswith(("q_proj.weight", "k_proj.weight")):  # llama.cpp turns neighboring elements
                 weight = weight.reshape(-1, 2, config.head_dim // 2, weight.shape[1]).swapaxes(1, 2).reshape(weight.shape)
             data, kind = _quantised(name, weight, form) if weight.ndim == 2 else (weight, None)
             writer.add_tensor(names.get_name(name, try_suffixes=(".weight",)), data, raw_dtype=kind)

@@ -99,7 +99,7 @@ def of_seeds(measured: Measured) -> str:
 
 
 def plot(measured: Measured, path: Path) -> None:
-    """Draw accuracy over latency for one sample: a marker for each runtime, a colour for each method."""
+    """Draw accuracy over latency for one sample: a marker for each runtime, a color for each method."""
     import matplotlib
 
     matplotlib.use("Agg")

@@ -25,7 +25,7 @@ from hpcai.data import sources
 
 READERS = {
     "pandas": ("import pandas", "size = pandas.read_csv(path).memory_usage().sum()"),
-    "pandas, then split and standardise": (
+    "pandas, then split and standardize": (
         "import pandas",
         "x = pandas.read_csv(path).select_dtypes('number').sample(frac=1); "
         "size = ((x - x.mean()) / x.std()).to_numpy('f4').nbytes",
@@ -35,7 +35,7 @@ READERS = {
         "data = sources.load(f'csv:{path}', label='y'); size = sum(array.nbytes for array in data[1:5])",
     ),
 }
-"""By name: the import, and the statement that reads `path`. hpcai's also splits and standardises the rows."""
+"""By name: the import, and the statement that reads `path`. hpcai's also splits and standardizes the rows."""
 
 _MEASURED = """
 import resource, sys, time, numpy

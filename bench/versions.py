@@ -4,7 +4,7 @@
 
 Each checkout has its kernels built in its own hpcai/. Both jobs live at the same time, bound to the same cores; while one works
 through a block, the other sleeps in a read. Blocks alternate in random order, so that both see the same machine. A block's time
-is the slowest rank's; reported are medians, and the median of the ratios of neighbouring blocks with its 95 % interval, from a
+is the slowest rank's; reported are medians, and the median of the ratios of neighboring blocks with its 95 % interval, from a
 bootstrap over pairs.
 
     step mlp|gpt [options]         one training step of bench.step's model, with more options of hpcai.train

@@ -176,7 +176,7 @@ class ExitCodesTable(Table):
     head = ("exit code", "errors")
 
     def rows(self) -> list[tuple[str, ...]]:
-        """One for each code. A Leave has its own: 85 after a signal, 130 after Ctrl-C."""
+        """One for each code. A Preempted has its own: 85 after a signal, 130 after Ctrl-C."""
         kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, errors.HpcaiError)]
         codes = sorted({kind.exit_code for kind in kinds})
         return [(str(code), ", ".join(f"`{kind.__name__}`" for kind in kinds if kind.exit_code == code)) for code in codes]

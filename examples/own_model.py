@@ -10,7 +10,7 @@ from hpcai import nn
 
 
 def data():
-    """Return points in a square, each labelled with one of three rings around the centre."""
+    """Return points in a square, each labeled with one of three rings around the center."""
     x = np.random.default_rng(0).uniform(-1, 1, (2000, 2))
     return x, np.digitize(np.hypot(*x.T), [0.4, 0.8])
 

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from hpcai.train.api import fit as fit
     from hpcai.train.api import load as load
 
-# core/__init__.py recognises this file by _HOME, so nothing above may import hpcai.core.
+# core/__init__.py recognizes this file by _HOME, so nothing above may import hpcai.core.
 _HOME = {
     "__version__": "hpcai.core.version:__version__",
     "init": "hpcai.comm.job:init",

@@ -81,7 +81,7 @@ class IntegrityError(HpcaiError, RuntimeError):
     """A message of an encrypted job was changed, cut, replayed or reordered on its way."""
 
 
-class Leave(HpcaiError):
+class Preempted(HpcaiError):
     """A run stopped early on request, after writing everything. `exit_code` says whether to restart it."""
 
     run_size = 0

@@ -13,7 +13,7 @@ from hpcai.comm import job
 from hpcai.comm.command import asks_help, run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.arguments import Parser, argument, number, whole
+from hpcai.core.arguments import Parser, argument, integer, number
 from hpcai.inference import weights
 from hpcai.inference.complete import TextGenerator
 from hpcai.inference.scheduler import MAX_GUESSES, SPECULATE_HELP
@@ -99,17 +99,19 @@ def _parser() -> Parser:
     parser.add_argument("--prompt", help="the text to continue; with --chat, the only question")
     parser.add_argument("--chat", action="store_true", help="answer as an assistant: to --prompt, or to each line of the input")
     parser.add_argument("--system", metavar="TEXT", help="with --chat: the instruction that begins the conversation")
-    parser.add_argument("--most", type=argument(whole(1)), help="maximum number of new tokens (as many as fit into the context)")
-    parser.add_argument("--temperature", type=argument(number(0)), default=0.0, help="0 takes the likeliest token; 1 draws (0)")
-    parser.add_argument("--top-k", type=argument(whole()), default=0, help="draw only from the k likeliest tokens (all)")
     parser.add_argument(
-        "--top-p", type=argument(number(least=0, most=1)), default=1.0, help="draw from the top p of probability (1)"
+        "--most", type=argument(integer(min=1)), help="maximum number of new tokens (as many as fit into the context)"
     )
-    parser.add_argument("--seed", type=argument(whole()), default=0, help="seed of the draws (0)")
+    parser.add_argument("--temperature", type=argument(number(0)), default=0.0, help="0 takes the likeliest token; 1 draws (0)")
+    parser.add_argument("--top-k", type=argument(integer()), default=0, help="draw only from the k likeliest tokens (all)")
+    parser.add_argument(
+        "--top-p", type=argument(number(min=0, max=1)), default=1.0, help="draw from the top p of probability (1)"
+    )
+    parser.add_argument("--seed", type=argument(integer()), default=0, help="seed of the draws (0)")
     parser.add_argument("--stop", action="append", default=[], help="end before this text; may be given several times")
     parser.add_argument("--mesh", default="", help="how ranks share the model, as in tp=2,pp=2 (the largest tp)")
     parser.add_argument("--quantize", choices=list(weights.BITS), default="", help=weights.HELP)
-    parser.add_argument("--speculate", type=argument(whole(0, MAX_GUESSES)), default=0, help=f"{SPECULATE_HELP} (0)")
+    parser.add_argument("--speculate", type=argument(integer(0, MAX_GUESSES)), default=0, help=f"{SPECULATE_HELP} (0)")
     return parser
 
 

@@ -99,7 +99,7 @@ def run(ranks, *arguments, limit=150, **more):
 
 
 def children(process, program=b"hpcai.train"):
-    """Return the process IDs of the ranks that a launcher started, recognised by their command line."""
+    """Return the process IDs of the ranks that a launcher started, recognized by their command line."""
     return [pid for pid in descendants(process.pid) if program in (line := command_line(pid)) and not LAUNCHERS.search(line)]
 
 

@@ -1,4 +1,4 @@
-"""Recognise spoken words: mpirun -n 2 python examples/spoken_digits/train.py FOLDER [takes|speakers] [name=value ...]
+"""Recognize spoken words: mpirun -n 2 python examples/spoken_digits/train.py FOLDER [takes|speakers] [name=value ...]
 
 FOLDER holds sounds named WORD_SPEAKER_TAKE, such as 7_jackson_32.wav of the Free Spoken Digit Dataset. With `takes` the takes
 0 to 4 are the test set, which is that data set's official split. With `speakers` each speaker is the test set of one run.
@@ -21,7 +21,7 @@ SILENCE_DB, RANGE_DB = 30, 70
 
 
 def word_alone(sample, rng):
-    """Cut the silence off both ends of a spectrogram, and standardise the rest, so that loudness does not count."""
+    """Cut the silence off both ends of a spectrogram, and standardize the rest, so that loudness does not count."""
     levels = sample["sound"].max(1)
     loud = np.flatnonzero(levels >= levels.max() - SILENCE_DB)
     word = np.maximum(sample["sound"][loud[0] : loud[-1] + 1], levels.max() - RANGE_DB)

@@ -28,7 +28,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import files
-from hpcai.core.arguments import Parser, argument, local_path, number, require_file, whole, whole_number
+from hpcai.core.arguments import Parser, argument, integer, integer_argument, local_path, number, require_file
 from hpcai.core.text import counted, one_line
 from hpcai.data.dataset import Dataset
 from hpcai.errors import HpcaiError, UsageError
@@ -125,8 +125,8 @@ def _training_options(arguments: Sequence[str], ranks: int, batch_per_rank: int 
 
 
 def _node_counts(text: str) -> list[int]:
-    """whole numbers from 1 to 16,384, as in 16,64,256"""
-    return sorted({whole(1, MAX_NODES)(word) for word in text.split(",")})
+    """integers from 1 to 16,384, as in 16,64,256"""
+    return sorted({integer(1, MAX_NODES)(word) for word in text.split(",")})
 
 
 def _path(text: str) -> Path:
@@ -146,14 +146,14 @@ class _ForecastParser(Parser):
 
 def _parser() -> argparse.ArgumentParser:
     parser = _ForecastParser(f"{PROGRAM} --forecast", DESCRIPTION)
-    positive = argument(number(least=1e-6, most=1e9))
-    from_zero = argument(number(least=0, most=1e9))
+    positive = argument(number(min=1e-6, max=1e9))
+    from_zero = argument(number(min=0, max=1e9))
     add = parser.add_argument
     add("--forecast", action="store_true", help=argparse.SUPPRESS)
     add("--nodes", type=argument(_node_counts), required=True, metavar="N,N,...", help="nodes of the job; several give a table")
-    add("--ranks-per-node", type=whole_number(1, 4096), default=1, metavar="N", help="ranks on each node (default: 1)")
-    add("--cores-per-rank", type=whole_number(1, 4096), default=1, metavar="N", help="cores of each rank (default: 1)")
-    add("--batch-per-rank", type=whole_number(1, 1 << 24), metavar="N", help="let --batch grow with the ranks (weak scaling)")
+    add("--ranks-per-node", type=integer_argument(1, 4096), default=1, metavar="N", help="ranks on each node (default: 1)")
+    add("--cores-per-rank", type=integer_argument(1, 4096), default=1, metavar="N", help="cores of each rank (default: 1)")
+    add("--batch-per-rank", type=integer_argument(1, 1 << 24), metavar="N", help="let --batch grow with the ranks (weak scaling)")
     add("--link-gbit", type=positive, metavar="X", help="Gbit/s that a node sends while it receives as much")
     add("--latency-us", type=from_zero, metavar="X", help="microseconds of a short message between two nodes")
     add("--link-file", type=_path, metavar="FILE", help="take both from the --json of hpcai.bench on several nodes")

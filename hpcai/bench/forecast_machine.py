@@ -102,7 +102,7 @@ def _read_link(path: Path) -> tuple[float, float]:
     """Return the bytes per second and the latency in the JSON of a benchmark."""
     try:
         link = json.loads(path.read_text())["link"]
-        return arguments.number(above=0)(link["bytes_per_s"]), arguments.number(least=0)(link["latency_s"])
+        return arguments.number(above=0)(link["bytes_per_s"]), arguments.number(min=0)(link["latency_s"])
     except OSError as error:
         found = f"which cannot be read ({error.strerror})"
     except (ValueError, KeyError, TypeError, RecursionError):

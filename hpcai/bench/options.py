@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
-from hpcai.core.arguments import Parser, argument, local_path, nonempty, number, require_file, whole
+from hpcai.core.arguments import Parser, argument, integer, local_path, nonempty, number, require_file
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.errors import UsageError
 from hpcai.reduce.named import by_name
@@ -82,7 +82,7 @@ def _parser() -> Parser:
     parser = Parser("hpcai.bench", DESCRIPTION)
     default = BenchOptions()
     size = argument(_size)
-    positive = argument(whole(1, 1 << 20))
+    positive = argument(integer(1, 1 << 20))
     parser.set_defaults(**default._asdict())
 
     add = parser.add_argument_group("what to measure").add_argument
@@ -107,7 +107,7 @@ def _parser() -> Parser:
     add(
         "-f",
         "--factor",
-        type=argument(whole(2, MAX_BYTES)),
+        type=argument(integer(2, MAX_BYTES)),
         metavar="N",
         help="between sizes (%(default)s)",
     )

@@ -243,7 +243,7 @@ def _elements(spans: Sequence[ArraySpan], copies: int, size: int) -> None:
 
 
 def _levels(manifest: Manifest) -> None:
-    """Check that the array `levels` has the bytes of the quantised parameters."""
+    """Check that the array `levels` has the bytes of the quantized parameters."""
     expected = sum(level_bytes(shape, dtype) for _, shape, dtype in manifest.meta.get("levels", []))
     stored = sum(span.elements for shard in manifest.shards for span in shard.spans if span.array == "levels")
     if stored != expected:
@@ -261,7 +261,7 @@ def _state(index: int, dtypes: dict[str, str], shared: Sequence[ArraySpan]) -> N
 
 
 def level_bytes(shape: Sequence[int], dtype: str) -> int:
-    """Return the bytes of a quantised parameter; two levels of int4 are a byte."""
+    """Return the bytes of a quantized parameter; two levels of int4 are a byte."""
     return prod(shape) if dtype == "int8" else -(-prod(shape) // 2)
 
 

@@ -66,7 +66,7 @@ def merged(*lists: Sequence[Start]) -> list[Start]:
 
 
 def spent(checkpoint: CheckpointReader) -> list[Start]:
-    """Return the starts of all private runs from which a model has learnt. Raises: CheckpointError for a damaged ledger."""
+    """Return the starts of all private runs from which a model has learned. Raises: CheckpointError for a damaged ledger."""
     progress = checkpoint.meta.get("progress", {})
     records = [*checkpoint.record.parents, progress]
     lists = [starts_of(record["privacy"], checkpoint.path) for record in records if "privacy" in record]

@@ -28,7 +28,7 @@ _TYPES: dict[str, Callable[[Any], bool]] = {
     "array": lambda value: type(value) is list,
     "object": lambda value: type(value) is dict,
 }
-_PLAIN = {"integer": "a whole number", "array": "a list", "string": "text"}
+_PLAIN = {"integer": "an integer", "array": "a list", "string": "text"}
 
 
 class SchemaError(ValueError):

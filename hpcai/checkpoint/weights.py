@@ -49,7 +49,7 @@ class Weights(NamedTuple):
         return StoredModel.parse(self.identity, self.inputs)
 
     def require_unquantised(self, action: str) -> None:
-        """Raise CheckpointError for a quantised model. action: completes "which cannot be"."""
+        """Raise CheckpointError for a quantized model. action: completes "which cannot be"."""
         _require_unquantised(self.path, self.described, self.parents, action)
 
 
@@ -85,7 +85,7 @@ def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
 
 
 def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
-    """Return the levels of quantised parameters by name, of a checkpoint's flat array `levels`."""
+    """Return the levels of quantized parameters by name, of a checkpoint's flat array `levels`."""
     arrays, at = dict[str, Array](), 0
     for name, shape, dtype in meta.get("levels", []):
         stop = at + consistency.level_bytes(shape, dtype)
@@ -95,7 +95,7 @@ def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
 
 
 def require_unquantised(path: str, meta: Mapping[str, Any], action: str) -> None:
-    """Raise CheckpointError for a quantised model. meta: its manifest's. action: completes "which cannot be"."""
+    """Raise CheckpointError for a quantized model. meta: its manifest's. action: completes "which cannot be"."""
     _require_unquantised(path, StoredModel.parse(meta["identity"], None), RunMetadata.parse(meta).parents, action)
 
 

@@ -360,7 +360,7 @@ def split_problem(color: Any, order: Any) -> Exception | None:
     if color is not None and not (isinstance(color, (bool, np.bool_)) or (is_integer(color) and 0 <= color < 1 << 31)):
         return ValueError(f"split expected a color from 0 to 2**31 - 1, or None for a rank that joins no group, got {color!r}")
     if order is not None and not (is_integer(order) and -(1 << 31) <= order < 1 << 31):
-        return ValueError(f"split expected a whole number of 32 bits as key, or None for the rank, got {order!r}")
+        return ValueError(f"split expected an integer of 32 bits as key, or None for the rank, got {order!r}")
     return None
 
 
@@ -400,7 +400,7 @@ def empty_problem(shape: Any, dtype: Any) -> Exception | None:
         return TypeError(f"symmetric_empty makes arrays of numbers and other fixed bytes, got dtype {kind}")
     lengths = tuple(shape) if isinstance(shape, Sequence) and not isinstance(shape, str) else (shape,)
     if not all(is_integer(length) for length in lengths):
-        return TypeError(f"symmetric_empty expected a shape of whole numbers, got {shape!r}")
+        return TypeError(f"symmetric_empty expected a shape of integers, got {shape!r}")
     if any(length < 0 for length in lengths) or math.prod(lengths) * kind.itemsize >= 1 << OFFSET_BITS or len(lengths) > 32:
         return ValueError(
             f"symmetric_empty expected lengths from 0, less than 2**{OFFSET_BITS} bytes and 32 dimensions at most, got {shape!r}"

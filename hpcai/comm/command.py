@@ -14,7 +14,7 @@ from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import ENCRYPT
 from hpcai.core.output import unfailing
 from hpcai.core.text import one_line
-from hpcai.errors import HpcaiError, Leave, RankFailed, RankMismatch, StallError
+from hpcai.errors import HpcaiError, Preempted, RankFailed, RankMismatch, StallError
 
 Arguments = Sequence[str]
 
@@ -60,7 +60,7 @@ def run_command(program: str, work: Callable[[], object], hosted: Communicator |
     """
     try:
         work()
-    except Leave as leave:
+    except Preempted as leave:
         return _end(hosted, leave.exit_code, f"{program}: {leave}")
     except (HpcaiError, OSError, MemoryError) as error:
         _raise_unless_on_all_ranks(error, hosted)

@@ -237,7 +237,7 @@ class Communicator:
 
     @exclusive
     def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np) -> Array:
-        """Return an uninitialised *symmetric* array: if ranks share memory, collectives on it and on its slices copy nothing.
+        """Return an uninitialized *symmetric* array: if ranks share memory, collectives on it and on its slices copy nothing.
 
         Collective: every rank makes one of the same shape and dtype. Its memory is freed when the array and all its views are
         gone on all ranks, which may be after the communicator.

@@ -2,7 +2,7 @@
 
 hpcai works on a duplicate, so that its messages never meet the host's. MPI keeps the result as an attribute of the host's
 communicator until the host frees that. The host decides when its ranks end, so no rank waits for other ranks at its end: it only
-tells its neighbours' watchdogs (watchdog/watch.py), which end a wait for it early.
+tells its neighbors' watchdogs (watchdog/watch.py), which end a wait for it early.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def _keyval() -> int:
 
 
 def _end(pid: int) -> None:
-    """Refuse further calls, and tell the neighbours that this rank has ended. A forked child is no rank and does neither."""
+    """Refuse further calls, and tell the neighbors that this rank has ended. A forked child is no rank and does neither."""
     if os.getpid() != pid:
         return
     for family in _families:

@@ -31,7 +31,7 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment, log
 from hpcai.core.output import flush, unfailing
 from hpcai.core.text import one_line
-from hpcai.errors import HpcaiError, LaunchError, Leave, RankFailed, RanksLost, StallError, UsageError
+from hpcai.errors import HpcaiError, LaunchError, Preempted, RankFailed, RanksLost, StallError, UsageError
 from hpcai.ops import blas
 
 JOIN_TIMEOUT_S = 30.0
@@ -448,7 +448,7 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
         if not is_rank or host_hook not in (sys.__excepthook__, _single_rank_excepthook, _failed_start_excepthook):
             with contextlib.suppress(Exception):
                 host_hook(kind, error, trace)
-        if is_rank and isinstance(error, Leave) and error.run_size == MPI.COMM_WORLD.size:
+        if is_rank and isinstance(error, Preempted) and error.run_size == MPI.COMM_WORLD.size:
             _exit_if_run_has_left(error)
         if is_rank:
             _report(kind, error, trace, rank, f"rank {MPI.COMM_WORLD.rank}")
@@ -465,7 +465,7 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
 
 def _exit_if_run_has_left(error: BaseException) -> None:
     """Exit without an abort if a run has left after a signal. Runs on other ranks may still be writing their checkpoints."""
-    if isinstance(error, Leave) and error.run_size and threading.current_thread() is threading.main_thread():
+    if isinstance(error, Preempted) and error.run_size and threading.current_thread() is threading.main_thread():
         if error.run_rank == 0:
             _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
         raise SystemExit(error.exit_code)
@@ -545,7 +545,7 @@ def _end_together(error: HpcaiError) -> None:
         init().leave()
     if init().rank == 0:
         _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
-    raise SystemExit(end(exit_code(error)))  # Python honours SystemExit from an excepthook
+    raise SystemExit(end(exit_code(error)))  # Python honors SystemExit from an excepthook
 
 
 def _write_stderr(text: str) -> None:

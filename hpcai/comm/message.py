@@ -378,7 +378,7 @@ def receive_bare(comm: MessageComm, x: Array, source: int, lane: int) -> Pending
 
 
 def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None:
-    """Raise the error of an invalid argument. The usual arguments are recognised without a call."""
+    """Raise the error of an invalid argument. The usual arguments are recognized without a call."""
     usual_peer = type(peer) is int and 0 <= peer < comm.size and peer != comm.rank
     usual_lane = type(lane) is int and 0 <= lane <= 1
     usual_array = type(x) is np.ndarray and x.flags.forc and not x.dtype.hasobject and x.nbytes <= MESSAGE_BYTES

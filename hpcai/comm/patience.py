@@ -131,7 +131,7 @@ class SlowWork(Generic[T]):
             self.result()
 
     def result(self) -> T:
-        """Return the result of this rank's work, or raise its error, or the error for which it was cancelled."""
+        """Return the result of this rank's work, or raise its error, or the error for which it was canceled."""
         if self._error is not None:
             raise self._error
         if self._is_cancelled and self.failure is not None:

@@ -42,10 +42,10 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
     Each block of 256 elements has its own width, chosen so that the squared error of the array is smallest. Zeros stay zeros. A
     block with a value that is not finite decodes to NaN.
 
-    Raises: ValueError unless `bits` is a whole number from 3 to 8.
+    Raises: ValueError unless `bits` is an integer from 3 to 8.
     """
     if type(bits) not in INTEGER_TYPES or bits not in BITS:
-        raise ValueError(f"dynamiq: expected bits to be a whole number from {BITS[0]} to {BITS[-1]}, got {bits!r}")
+        raise ValueError(f"dynamiq: expected bits to be an integer from {BITS[0]} to {BITS[-1]}, got {bits!r}")
     bits, name = int(bits), f"dynamiq:{bits}"
 
     def plane_count(blocks: int) -> int:

@@ -23,9 +23,9 @@ ENCRYPT = "--encrypt"
 Reader = Callable[[Any], Any]
 
 MAX_INTEGER = 2**53
-"""The default upper bound of whole numbers, as in JSON."""
+"""The default upper bound of integers, as in JSON."""
 
-_WHOLE = re.compile(r"-?(0|[1-9][0-9]{0,30})")
+_INTEGER = re.compile(r"-?(0|[1-9][0-9]{0,30})")
 _NUMBER = re.compile(r"[-+]?([0-9]{1,400}(\.[0-9]{0,400})?|\.[0-9]{1,400})([eE][-+]?[0-9]{1,5})?")
 
 
@@ -84,34 +84,34 @@ def with_description(description: str, read: Reader) -> Reader:
     return read
 
 
-def whole(least: int = 0, most: int = MAX_INTEGER) -> Reader:
-    """Return a reader of a whole number within bounds, both included.
+def integer(min: int = 0, max: int = MAX_INTEGER) -> Reader:
+    """Return a reader of an integer within bounds, both included.
 
-    >>> whole(1)("128")
+    >>> integer(min=1)("128")
     128
     """
-    upto = "" if most == MAX_INTEGER else f" to {most:,}"
+    upto = "" if max == MAX_INTEGER else f" to {max:,}"
 
     def read(value: Any) -> int:
         text = value.strip(" ") if isinstance(value, str) else str(value) if type(value) is int else ""
-        if not _WHOLE.fullmatch(text) or not least <= int(text) <= most:
+        if not _INTEGER.fullmatch(text) or not min <= int(text) <= max:
             raise ValueError
         return int(text)
 
-    return with_description(f"a whole number from {least}{upto}", read)
+    return with_description(f"an integer from {min}{upto}", read)
 
 
 def number(
-    least: float = -math.inf, most: float = math.inf, above: float = -math.inf, below: float = math.inf, what: str = "a number"
+    min: float = -math.inf, max: float = math.inf, above: float = -math.inf, below: float = math.inf, what: str = "a number"
 ) -> Reader:
-    """Return a reader of a finite number within bounds: from `least` to `most`, greater than `above`, less than `below`."""
-    bounds = ((least, "from"), (above, "above"), (most, "to"), (below, "below"))
+    """Return a reader of a finite number within bounds: from `min` to `max`, greater than `above`, less than `below`."""
+    bounds = ((min, "from"), (above, "above"), (max, "to"), (below, "below"))
     bounds_text = " ".join(f"{word} {bound:g}" for bound, word in bounds if math.isfinite(bound))
 
     def read(value: Any) -> float:
         text = value.strip(" ") if isinstance(value, str) else repr(value) if type(value) in (int, float) else ""
         parsed = float(text) if _NUMBER.fullmatch(text) else math.nan
-        if not (least <= parsed <= most and above < parsed < below):  # never true of NaN, nor of an infinity
+        if not (min <= parsed <= max and above < parsed < below):  # never true of NaN, nor of an infinity
             raise ValueError
         return parsed
 
@@ -126,9 +126,9 @@ def one_of(*choices: Any) -> Reader:
 def require(**arguments: tuple[Any, Reader]) -> None:
     """Check the arguments of a Python function, each with its reader. Raises: UsageError, also for a number in a string.
 
-    >>> require(epochs=(0, whole(1)))
-    Traceback (most recent call last):
-    hpcai.errors.UsageError: epochs: expected a whole number from 1, got 0
+    >>> require(epochs=(0, integer(min=1)))
+    Traceback (max recent call last):
+    hpcai.errors.UsageError: epochs: expected an integer from 1, got 0
     """
     for name, (value, read) in arguments.items():
         try:
@@ -139,9 +139,9 @@ def require(**arguments: tuple[Any, Reader]) -> None:
             raise UsageError(f"{name}: expected {read.__doc__}, got {short_repr(value)}") from None
 
 
-def whole_number(least: int, most: int) -> Callable[[str], int]:
-    """Return an argparse type for a whole number from `least` to `most`."""
-    return argument(whole(least, most))
+def integer_argument(min: int, max: int) -> Callable[[str], int]:
+    """Return an argparse type for an integer from `min` to `max`."""
+    return argument(integer(min, max))
 
 
 def argument(reader: Reader) -> Reader:

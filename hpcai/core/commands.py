@@ -17,7 +17,7 @@ COMMANDS = {
     "generate": "continue a prompt with a language model",
     "recommend": "learn which items users click, on sharded embedding tables",
     "serve": "answer HTTP requests from a checkpoint",
-    "shrink": "prune or quantise a checkpoint",
+    "shrink": "prune or quantize a checkpoint",
     "export": "convert a model to or from another library's format",
     "registry": "keep signed versions of models in a folder",
     "report": "show how runs went, as HTML or text",

@@ -42,7 +42,7 @@ def _one_of(*values: str) -> Variable:
 
 
 def _count(least: int) -> Variable:
-    return Variable(lambda text: text.isascii() and text.isdigit() and int(text) >= least, f"a whole number from {least}")
+    return Variable(lambda text: text.isascii() and text.isdigit() and int(text) >= least, f"an integer from {least}")
 
 
 def _is_timeout(text: str) -> bool:

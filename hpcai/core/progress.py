@@ -30,7 +30,7 @@ class WorkCancelled(BaseException):
 
 
 def advance(nbytes: int = 0) -> None:
-    """Report bytes that were read, from any thread. Cancelled work ends here, so long loops call it even without bytes."""
+    """Report bytes that were read, from any thread. Canceled work ends here, so long loops call it even without bytes."""
     global bytes_read
     bytes_read += nbytes
     if cancelled and threading.get_ident() in cancelled:

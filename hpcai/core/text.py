@@ -28,7 +28,7 @@ def one_line(error: BaseException) -> str:
 
 
 def printable(text: str) -> str:
-    """Return a text on one line and without control characters, which could move a terminal's cursor or change its colours.
+    """Return a text on one line and without control characters, which could move a terminal's cursor or change its colors.
 
     >>> print(printable("Zürich"), printable("a\x1b[2Jb"))
     Zürich a\\x1b[2Jb

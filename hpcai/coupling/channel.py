@@ -19,7 +19,7 @@ from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import library, ulfm
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
-from hpcai.core.arguments import number, require, whole
+from hpcai.core.arguments import integer, number, require
 from hpcai.core.output import flush, unfailing
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
@@ -124,7 +124,7 @@ class Channel:
         Raises: UsageError; RanksLost if there is no replacement.
         """
         self._require_idle(group)
-        require(seed=(seed, whole(0, 2**31 - 1)))
+        require(seed=(seed, integer(0, 2**31 - 1)))
         self._episodes[group] += 1
         self._in_episode.add(group)
         self._start(group, self._links[group] or self._replace(group), protocol.RESET, int(seed))
@@ -232,7 +232,7 @@ class Channel:
         others = set(range(self.MPI.COMM_WORLD.size)) - set(learners)
         ranks: list[Any] = sorted(others) if solvers is None else list(solvers) if isinstance(solvers, Iterable) else [None]
         self._uninvited = sorted(others.intersection(ranks) or others)
-        require(group_size=(self.group_size, whole(1, MAX_RANKS)), spares=(spares, whole(0, MAX_RANKS)))
+        require(group_size=(self.group_size, integer(1, MAX_RANKS)), spares=(spares, integer(0, MAX_RANKS)))
         require(timeout_s=(self.timeout_s, number(above=0)), limit=(self.limit, number(above=0)))
         self._command = _checked_command(command)
         if not others.issuperset(ranks) or len(set(ranks)) < len(ranks):
@@ -244,7 +244,7 @@ class Channel:
             )
         if len(ranks) % self.group_size:
             raise UsageError(f"expected a multiple of group_size={self.group_size}, got {counted(len(ranks), 'solver rank')}")
-        require(count=(1 if count is None else count, whole(1, MAX_RANKS)))
+        require(count=(1 if count is None else count, integer(1, MAX_RANKS)))
         self.count = len(ranks) // self.group_size - spares * self.comm.size if ranks else count or 0
         if count not in (None, self.count):
             raise UsageError(f"count: expected the job's {counted(max(0, self.count), 'group')}, got {count}; leave count out")

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
-from hpcai.core.arguments import Parser, argument, local_path, number, whole_number
+from hpcai.core.arguments import Parser, argument, integer_argument, local_path, number
 from hpcai.core.text import counted, in_bytes, name_list, printable
 from hpcai.data import text
 from hpcai.data.tokenizer import bpe
@@ -211,28 +211,30 @@ def _parser() -> Parser:
         reader.add_argument(
             "--memory", metavar="SIZE", help="for each rank, as in 2GB (default: its share of half the free memory)"
         )
-        reader.add_argument("--context", type=whole_number(1, 1 << 24), metavar="N", help="token files: the tokens of a sample")
+        reader.add_argument(
+            "--context", type=integer_argument(1, 1 << 24), metavar="N", help="token files: the tokens of a sample"
+        )
         reader.add_argument("--token-dtype", choices=("uint8", "uint16", "uint32"), help="for .bin files without a header")
     shard.add_argument("folder", type=local_path, help="the new folder, which all ranks can write to")
     shard.add_argument(
         "--megabytes",
-        type=argument(number(above=0, most=1000)),
+        type=argument(number(above=0, max=1000)),
         default=64,
         metavar="X",
         help="of a shard before compression (default: 64)",
     )
     shard.add_argument(
-        "--test", type=argument(number(least=0, below=1)), default=0, metavar="FRACTION", help="the samples for a split 'test'"
+        "--test", type=argument(number(min=0, below=1)), default=0, metavar="FRACTION", help="the samples for a split 'test'"
     )
     shard.add_argument(
-        "--seed", type=whole_number(0, 2**64 - 1), default=0, metavar="N", help="of the shuffle and of --test (default: 0)"
+        "--seed", type=integer_argument(0, 2**64 - 1), default=0, metavar="N", help="of the shuffle and of --test (default: 0)"
     )
     shard.add_argument("--no-shuffle", action="store_true", help="keep the order of the samples")
     shard.add_argument("--skip-broken", action="store_true", help="leave out broken files and samples, and count them")
     shard.add_argument("--tokenizer", type=local_path, metavar="FILE", help="a tokenizer.json: write the texts as token files")
     shard.add_argument(
         "--end-token",
-        type=whole_number(0, 2**32 - 1),
+        type=integer_argument(0, 2**32 - 1),
         metavar="N",
         help="the token after each text (default: the tokenizer's only special token)",
     )

@@ -48,7 +48,7 @@ SCALED = "bytes are scaled to [-1, 1]"
 _FAR = "x has features far from 1 in size"
 
 MIN_NEGATIVE_FRACTION = 0.2
-"""Samples count as standardised if more of their values are negative. Enlarging or rotating an image produces fewer."""
+"""Samples count as standardized if more of their values are negative. Enlarging or rotating an image produces fewer."""
 
 INSPECTED_ROWS = 1024
 """The number of rows on which the warning about unscaled features is based."""
@@ -120,13 +120,13 @@ def require_scale(where: str, x: Array, scale: float, encoding: Mapping[str, Any
     if fractions or (largest <= MAX_SCALED and _are_pixels(x) and np.median(x[x > 0]) > MAX_SCALED):
         facts = ["have fractions"] * fractions + [f"reach {largest:.3g}"] * bool(np.isfinite(largest))
         raise DataError(
-            f"{where} has whole numbers up to {magnitude:.3g}, but those for training {' and '.join(facts)}; "
+            f"{where} has integers up to {magnitude:.3g}, but those for training {' and '.join(facts)}; "
             f"give numbers of the same scale{' (if these are, as float32)' * fractions}"
         )
 
 
 def _look_normalized(x: Array, top: int) -> bool:
-    """Return whether values look divided by `top` (they end at 1 or have fractions) or standardised (many are negative)."""
+    """Return whether values look divided by `top` (they end at 1 or have fractions) or standardized (many are negative)."""
     if x.dtype == np.uint8:
         return False
     if x.max() <= max(1, top / 50) and ((top > MAX_PIXEL // 2 and x.max() == 1) or not _are_integers(x)):
@@ -268,7 +268,7 @@ def far_features(rows: Array) -> Array:
 def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
     """Return a warning if features are far from 1 in size, as the raw columns of a table are. top: see `_largest_byte`."""
     if pixels:
-        return (f"x are whole numbers up to {rows.max():.0f}, from which models learn badly; as uint8 hpcai scales them",)
+        return (f"x are integers up to {rows.max():.0f}, from which models learn badly; as uint8 hpcai scales them",)
     inspected = _inspected(rows)
     mean, largest = inspected.mean(0, np.float64), inspected.max(0)
     if top:
@@ -290,7 +290,7 @@ def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
 
 
 def standardized(dataset: Dataset) -> Dataset:
-    """Return a data set of rows of numbers with standardised features, if some feature is far from 1 in size; else unchanged."""
+    """Return a data set of rows of numbers with standardized features, if some feature is far from 1 in size; else unchanged."""
     encoding = dataset.encoding or {}
     width = dataset.x_train.shape[-1]
     is_far = any(warning.startswith(_FAR) for warning in dataset.warnings)
@@ -307,12 +307,12 @@ def fit_scales(rows: Array) -> list[dict[str, Any]]:
 
 
 def with_scales(dataset: Dataset, scales: list[dict[str, Any]]) -> Dataset:
-    """Return a data set whose features are standardised by these scales, which the encoding keeps for predictions."""
+    """Return a data set whose features are standardized by these scales, which the encoding keeps for predictions."""
     encoding = (dataset.encoding or {"label": None}) | {"scales": scales}
     return map_inputs(dataset, lambda x: apply_scales(x, encoding))._replace(
         encoding=encoding,
         warnings=tuple(warning for warning in dataset.warnings if not warning.startswith(_FAR)),
-        notes=("x: each feature is standardised by the training rows, in predictions too", *dataset.notes),
+        notes=("x: each feature is standardized by the training rows, in predictions too", *dataset.notes),
     )
 
 
@@ -454,11 +454,11 @@ def _validation_arrays(name: str, validation: Any, columns: Sequence[str]) -> di
 def as_samples(name: str, x: Any, encoding: dict[str, Any]) -> Array:
     """Return samples to be predicted as an array, with the columns in the order of training. encoding: of the training data.
 
-    For a model of a table an array counts as standardised features, which are f32. Another dtype suggests raw columns, and gives
+    For a model of a table an array counts as standardized features, which are f32. Another dtype suggests raw columns, and gives
     a warning.
     """
     if encoding.get("columns") and getattr(x, "dtype", None) != np.float32:
-        warnings.warn(f"{name}: x is taken for standardised features; give the table's own columns as a DataFrame", stacklevel=5)
+        warnings.warn(f"{name}: x is taken for standardized features; give the table's own columns as a DataFrame", stacklevel=5)
     return as_array(name, "x", x, DataSpec.parse(encoding).inputs)
 
 

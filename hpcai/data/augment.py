@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.core.arguments import number, whole
+from hpcai.core.arguments import integer, number
 from hpcai.core.choices import Choice
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import transforms
@@ -28,7 +28,7 @@ MAX_AUGMENTATIONS = 16
 
 MAX_COLOUR_CHANNELS = 4
 
-_READERS = {"PIXELS": whole(1, MAX_SIDE), "DEGREES": number(above=0, most=180)}
+_READERS = {"PIXELS": integer(1, MAX_SIDE), "DEGREES": number(above=0, max=180)}
 
 
 def parse(word: str) -> tuple[str, float | None]:

@@ -1,4 +1,4 @@
-"""The fingerprint of a data set, by which a resumed run recognises its data and reads it as the earlier run did."""
+"""The fingerprint of a data set, by which a resumed run recognizes its data and reads it as the earlier run did."""
 
 from __future__ import annotations
 

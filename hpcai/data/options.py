@@ -14,7 +14,7 @@ KINDS = ("number", "category", "date", "date:dmy", "date:mdy", "ignore")
 """The kinds that --columns gives to a table's columns."""
 
 SMALL_TABLE_ROWS = 10_000
-"""A table of at most this many labelled rows is small: training takes other defaults for it."""
+"""A table of at most this many labeled rows is small: training takes other defaults for it."""
 
 ADVICE = "These options read the table: "
 """Ends the refusal of a table, before the options that resolve all its problems."""

@@ -1,4 +1,4 @@
-"""Preprocessing that is fitted on the training rows: standardisation of numbers, and the encoding of labels as targets."""
+"""Preprocessing that is fitted on the training rows: standardization of numbers, and the encoding of labels as targets."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def round_trips(cell: str, number: float) -> bool:
 
 
 class Scale(NamedTuple):
-    """Standardises each column: z = (x * 2^-exponent - mean) / deviation.
+    """Standardizes each column: z = (x * 2^-exponent - mean) / deviation.
 
     z is 0 in a column whose deviation is 0, which has no information, and where x is NaN: a missing number counts as the mean.
     mean, deviation: (columns,) f64; exponent: (columns,) integers, 0 except for columns of huge or tiny numbers.

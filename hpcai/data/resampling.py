@@ -30,7 +30,7 @@ def resized(images: Array, height: int, width: int) -> Array:
     for image, result in zip(source, out, strict=True):
         if image.dtype == np.uint8 and image.shape[2] == 3:
             result[...] = scaled(image)
-        else:  # Pillow has no colours of floats, and takes a second or fourth channel for opacity
+        else:  # Pillow has no colors of floats, and takes a second or fourth channel for opacity
             for channel in range(image.shape[2]):
                 result[..., channel] = scaled(image[..., channel])
     return _as_dtype(out, images.dtype).reshape(len(images), height, width, *images.shape[3:])

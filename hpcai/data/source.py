@@ -257,14 +257,12 @@ def check_batch(x: Array, target: Array, shape: tuple[int, ...], classes: int) -
     if len(x) and x.shape[1:] != shape:
         raise DataError(f"take gave samples of shape {x.shape[1:]}, but before of shape {shape}; expected one shape")
     if not classes and target.dtype.kind == "i" and target.ndim == 1:
-        raise DataError(
-            "take gave whole numbers as targets, but the objects have no attribute classes (how many); give it, or floats"
-        )
+        raise DataError("take gave integers as targets, but the objects have no attribute classes (how many); give it, or floats")
     if classes and (target.dtype.kind != "i" or (target.ndim == 2 and x.dtype.kind == "f")):
         actual = f"{target.dtype} of shape {target.shape}"
-        raise DataError(f"take gave targets of {actual}; expected whole numbers from 0 to below the {classes} classes, (b,)")
+        raise DataError(f"take gave targets of {actual}; expected integers from 0 to below the {classes} classes, (b,)")
     if classes and target.dtype.kind == "i" and target.ndim == 1 and len(target):
         lowest, highest = int(target.min()), int(target.max())
         if lowest < 0 or highest >= classes:
             wrong = lowest if lowest < 0 else highest
-            raise DataError(f"take gave the label {wrong}; expected whole numbers from 0 to below the {classes} classes")
+            raise DataError(f"take gave the label {wrong}; expected integers from 0 to below the {classes} classes")

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, ParamSpec
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from hpcai.core.arguments import number, one_of, require, whole
+from hpcai.core.arguments import integer, number, one_of, require
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.data import spectra
@@ -275,7 +275,7 @@ def _column(name: str, batch: Mapping[str, Array], column: str) -> Array:
 
 
 def _below(fractions: Array, bound: Any) -> Array:
-    """Return uniform numbers as whole numbers from 0 to below `bound`."""
+    """Return uniform numbers as integers from 0 to below `bound`."""
     return (fractions * bound).astype(np.int64)
 
 
@@ -284,12 +284,12 @@ def _size(size: Any) -> tuple[int, int]:
     if len(sides) != 2:
         raise UsageError(f"size: expected a number of pixels or (height, width), got {short_repr(size)}")
     for side in sides:
-        require(size=(side, whole(1, MAX_SIDE)))
+        require(size=(side, integer(1, MAX_SIDE)))
     return int(sides[0]), int(sides[1])
 
 
 def _filling(fill: float, dtype: np.dtype) -> Array:
-    """Return `fill` in the samples' dtype. Raises: DataError if whole numbers of that dtype cannot hold it."""
+    """Return `fill` in the samples' dtype. Raises: DataError if integers of that dtype cannot hold it."""
     with np.errstate(all="ignore"):
         value = np.array(float(fill)).astype(dtype)
     if dtype.kind in "bui" and value != fill:
@@ -325,7 +325,7 @@ def crop(size: int | tuple[int, int] | None = None, padding: int = 0, fill: floa
             padding: pixels that are added on each side first.
             fill: the value of these pixels.
     """
-    require(padding=(padding, whole(0 if size is not None else 1, MAX_SIDE)), fill=(fill, number()))
+    require(padding=(padding, integer(0 if size is not None else 1, MAX_SIDE)), fill=(fill, number()))
     window = None if size is None else _size(size)
 
     def work(images: Array, seeds: Array) -> Array:
@@ -384,7 +384,7 @@ def resized_crop(
     """
     from hpcai.data import resampling
 
-    require(least_area=(least_area, number(above=0, most=1)), stretch=(stretch, number(least=1, most=MAX_SIDE)))
+    require(least_area=(least_area, number(above=0, max=1)), stretch=(stretch, number(min=1, max=MAX_SIDE)))
     target = _size(size)
     resampling.require_pillow()
 
@@ -416,10 +416,10 @@ def flip(vertical: bool = False, column: str = "image") -> Transform:
 
 @_picklable
 def rotate(degrees: float, fill: float = 0, column: str = "image") -> Transform:
-    """Rotate each image about its centre by a random angle from -degrees to degrees: bilinear, with `fill` outside the image."""
+    """Rotate each image about its center by a random angle from -degrees to degrees: bilinear, with `fill` outside the image."""
     from hpcai.data import resampling
 
-    require(degrees=(degrees, number(above=0, most=180)), fill=(fill, number()))
+    require(degrees=(degrees, number(above=0, max=180)), fill=(fill, number()))
 
     def work(images: Array, seeds: Array) -> Array:
         angles = (2 * uniform(seeds, 1)[:, 0] - 1) * math.radians(degrees)
@@ -482,7 +482,7 @@ def normalize(mean: float | Sequence[float] = 0.0, std: float | Sequence[float] 
 @_picklable
 def fixed_length(length: int, fill: float = 0, column: str = "sound") -> Transform:
     """Give each sound `length` values, or each spectrogram `length` frames: cut both ends, or pad them with `fill`."""
-    require(length=(length, whole(1, MAX_LENGTH)), fill=(fill, number()))
+    require(length=(length, integer(1, MAX_LENGTH)), fill=(fill, number()))
     settings: dict[str, Any] = {"length": int(length), "fill": float(fill)}
     return _of_column("fixed_length", column, "sounds", lambda sounds, _: _framed(sounds, (length,), fill), False, **settings)
 
@@ -490,7 +490,7 @@ def fixed_length(length: int, fill: float = 0, column: str = "sound") -> Transfo
 @_picklable
 def shift(most: int, fill: float = 0, column: str = "sound") -> Transform:
     """Move each sound or spectrogram in time by a random number of values or frames from -most to most; `fill` moves in."""
-    require(most=(most, whole(1, MAX_LENGTH)), fill=(fill, number()))
+    require(most=(most, integer(1, MAX_LENGTH)), fill=(fill, number()))
 
     def work(sounds: Array, seeds: Array) -> Array:
         return _random_windows(_framed(sounds, (sounds.shape[1] + 2 * most,), fill), sounds.shape[1:2], seeds)
@@ -504,7 +504,9 @@ def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound"
 
     Source: Park et al., arXiv:1904.08779 (SpecAugment).
     """
-    require(frames=(frames, whole(0, MAX_LENGTH)), bands=(bands, whole(0 if frames else 1, MAX_LENGTH)), fill=(fill, number()))
+    require(
+        frames=(frames, integer(0, MAX_LENGTH)), bands=(bands, integer(0 if frames else 1, MAX_LENGTH)), fill=(fill, number())
+    )
 
     def work(spectrograms: Array, seeds: Array) -> Array:
         draws, sizes = uniform(seeds, 4), np.array(spectrograms.shape[1:])
@@ -521,7 +523,7 @@ def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound"
 @_picklable
 def resample(sample_rate: int, column: str = "sound") -> Transform:
     """Convert each sound from the rate in the column "sample_rate" to this rate in Hz, and update that column."""
-    require(sample_rate=(sample_rate, whole(1, MAX_SAMPLE_RATE)))
+    require(sample_rate=(sample_rate, integer(1, MAX_SAMPLE_RATE)))
 
     def work(sounds: Array, rates: Array) -> Array:  # the rates take the place of the seeds
         _require_waveforms("resample", column, sounds)
@@ -558,7 +560,7 @@ def log_mel(
 ) -> Transform:
     """Replace each sound by its log-mel spectrogram: (1 + time // hop, bands) f32, in decibels.
 
-    The values are those of librosa's power_to_db(melspectrogram(...), amin=floor, top_db=None), transposed: centred Hann
+    The values are those of librosa's power_to_db(melspectrogram(...), amin=floor, top_db=None), transposed: centered Hann
     windows, and Slaney's bands up to half the sample rate. The channels of a sound are averaged.
 
     Args:   sample_rate: in Hz. If the batch has a column "sample_rate", the sounds must have this rate; see `resample`.
@@ -567,9 +569,9 @@ def log_mel(
             floor: the least power; silence becomes 10 * log10(floor).
     Raises: UsageError if a band is narrower than the window resolves.
     """
-    require(sample_rate=(sample_rate, whole(100, MAX_SAMPLE_RATE)), bands=(bands, whole(1, 1024)))
+    require(sample_rate=(sample_rate, integer(100, MAX_SAMPLE_RATE)), bands=(bands, integer(1, 1024)))
     window, hop = sample_rate // 40 if window is None else window, sample_rate // 100 if hop is None else hop
-    require(window=(window, whole(2, 1 << 16)), hop=(hop, whole(1, 1 << 16)), floor=(floor, number(least=1e-30, most=1e30)))
+    require(window=(window, integer(2, 1 << 16)), hop=(hop, integer(1, 1 << 16)), floor=(floor, number(min=1e-30, max=1e30)))
     bank = spectra.mel_bank(sample_rate, window, bands)
 
     def work(sounds: Array, _: Array) -> Array:

@@ -32,7 +32,7 @@ from hpcai.comm.launch import host, mismatch
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.links import CODED_BYTES
 from hpcai.comm.protocols import is_encrypted
-from hpcai.core.arguments import Parser, whole_number
+from hpcai.core.arguments import Parser, integer_argument
 from hpcai.core.text import one_line
 from hpcai.core.version import __version__
 from hpcai.doctor import cores, gpus, links, site, tuning
@@ -67,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, list[str]]:
     """Return the doctor's own options, and the options of hpcai.train that may follow --compress and --strategy."""
-    parser, size = Parser("hpcai.doctor", __doc__), whole_number(tuning.SIZES[0], tuning.SIZES[-1])
+    parser, size = Parser("hpcai.doctor", __doc__), integer_argument(tuning.SIZES[0], tuning.SIZES[-1])
     parser.add_argument("--tune", action="store_true", help="measure the all-reduce algorithms and keep the fitted constants")
     parser.add_argument("--largest", type=size, help=f"bytes of the longest array that --tune reduces ({tuning.SIZES[-1]})")
     parser.add_argument("--compress", action="store_true", help="predict a training step for each --compress of hpcai.train")

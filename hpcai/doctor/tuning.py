@@ -133,7 +133,7 @@ def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tupl
     """Yield (bytes, algorithm, seconds a call). Collective.
 
     The algorithms take turns at each size. The seconds are the median over all rounds of the slowest rank's time. Ranks connect
-    to their neighbours at the first long array, so each algorithm reduces a long array first.
+    to their neighbors at the first long array, so each algorithm reduces a long array first.
     """
     for name in names:
         comm.allreduce(np.zeros(LONG_BYTES // 4, np.float32), algorithm=name)

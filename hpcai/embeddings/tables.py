@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import job, votes
-from hpcai.core.arguments import number, require, whole
+from hpcai.core.arguments import integer, number, require
 from hpcai.core.memory import available
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.core.xp import Array
@@ -361,9 +361,9 @@ def _checked(
     for name, shape in shapes.items():
         if not (isinstance(name, str) and 0 < len(name) <= 200 and isinstance(shape, (tuple, list)) and len(shape) == 2):
             raise UsageError(f"shapes: expected a name with (rows, columns), got {short_repr(name)} with {short_repr(shape)}")
-        require(**{f"rows of {name}": (shape[0], whole(1, MAX_ROWS)), f"columns of {name}": (shape[1], whole(1, MAX_WIDTH))})
+        require(**{f"rows of {name}": (shape[0], integer(1, MAX_ROWS)), f"columns of {name}": (shape[1], integer(1, MAX_WIDTH))})
         require(std=(stds[name], number(0, 1e30)))
-    require(seed=(seed, whole(0, 2**64 - 1)))
+    require(seed=(seed, integer(0, 2**64 - 1)))
     if not isinstance(optimizer, Optimizer) or (optimizer.name in OPTIMIZERS and optimizer.name not in ELEMENTWISE):
         got = optimizer.name if isinstance(optimizer, Optimizer) else short_repr(optimizer)
         raise UsageError(f"optimizer: expected one that treats each element on its own, such as hpcai.optim.adam(), got {got}")

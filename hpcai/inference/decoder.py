@@ -90,14 +90,14 @@ class _Buffers(NamedTuple):
 class ModelRunner:
     """Computes rows on this rank's layers. pages: of the KV cache, 16 positions each. quantize: see weights.BITS.
 
-    Its construction is collective. Raises: CheckpointError; UsageError if the weights cannot be quantised so.
+    Its construction is collective. Raises: CheckpointError; UsageError if the weights cannot be quantized so.
     """
 
     def __init__(self, restored: Restored, pages: int, quantize: str = ""):
         described = restored.described
         self._bits = weights.bits_of(quantize)
         if quantize and described.quantized:
-            raise UsageError(f"{restored.path} is quantised already, to {described.quantized}; leave out --quantize")
+            raise UsageError(f"{restored.path} is quantized already, to {described.quantized}; leave out --quantize")
         model = described.transformer
         self.tp = restored.mesh.tp
         self.tanh_gelu = model.gelu == "tanh"

@@ -99,7 +99,7 @@ class Engine:
         self.context = described.transformer.max_positions
         self.vocabulary = described.transformer.tokens
         if not isinstance(speculate, int) or not 0 <= speculate <= MAX_GUESSES:
-            raise UsageError(f"--speculate: expected a whole number from 0 to {MAX_GUESSES}, got {speculate!r}")
+            raise UsageError(f"--speculate: expected an integer from 0 to {MAX_GUESSES}, got {speculate!r}")
         self._eos = tuple((token,) for token in described.inputs.eos_token_ids)
         self.grammars = JsonGrammars()  # replaced by a caller that has the tokenizer
         most_pages = memory_check.cache_pages(described, restored.mesh, quantize)
@@ -205,7 +205,7 @@ class Engine:
         return sampled.tolist()
 
     def _is_running(self, sequence: Sequence) -> bool:
-        """Return False if the sequence was cancelled or preempted after its batch was scheduled."""
+        """Return False if the sequence was canceled or preempted after its batch was scheduled."""
         return self._scheduler.running.get(sequence.id) is sequence
 
     def _append(self, sequence: Sequence, tokens: list[float], logprobs: list[float]) -> TokenOutput:

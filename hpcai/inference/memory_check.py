@@ -29,7 +29,7 @@ def free_for_a_rank(mesh: Mesh) -> tuple[int, int]:
 
 
 def engine_bytes(described: StoredModel, quantize: str) -> int:
-    """Return the bytes of an Engine's weights on all ranks of a replica together, without the scales of quantised matrices."""
+    """Return the bytes of an Engine's weights on all ranks of a replica together, without the scales of quantized matrices."""
     in_blocks = sum(prod(shape) for name, shape in described.shapes.items() if name.startswith("block"))
     bits = bits_of(quantize)
     table = described.transformer.tokens * described.transformer.width

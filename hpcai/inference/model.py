@@ -50,7 +50,7 @@ class Restored(NamedTuple):
     """A checkpoint's model, ready to compute. Any mesh may have written the checkpoint.
 
     model: this rank's part of the model. params: each layer's parameters by name, f32 or f64, read-only; the matrices of a
-    quantised model are functions (nn.layers.Multiply). encoding: how training prepared the data: `shape`, `classes`, `scale`,
+    quantized model are functions (nn.layers.Multiply). encoding: how training prepared the data: `shape`, `classes`, `scale`,
     `shift`, `context`, `features` and `class_weights` as in data.Dataset; for tables also `columns`, and `label`, which names the
     classes or gives the unit of a regression target. identity: the options that define the model, such as layers and width. path,
     digest: of the checkpoint; a pretrained model that an Engine loads has no digest, which would take a pass over its files.
@@ -193,7 +193,7 @@ def _require_tensor_parallel(path: str, described: StoredModel, tp: int) -> None
 
 
 def _restore_quantised(source: CheckpointReader, whole: Model, encoding: dict[str, Any], mesh: Mesh) -> Restored:
-    """Return this rank's part of a quantised model. Every rank reads all levels. Raises: UsageError, CheckpointError."""
+    """Return this rank's part of a quantized model. Every rank reads all levels. Raises: UsageError, CheckpointError."""
     described = source.described
     x = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
     stages, _ = divide(whole, mesh, x, np.dtype(np.float32))

@@ -61,7 +61,7 @@ class PartedData(NamedTuple):
 
 
 class RowSelection(NamedTuple):
-    """The rows to read. labelled: whether to read labels, if there are any. folder: of data files. keep: the columns of a
+    """The rows to read. labeled: whether to read labels, if there are any. folder: of data files. keep: the columns of a
     table that go into the output. decimal, encoding: as the options of training.
     """
 

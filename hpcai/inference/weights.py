@@ -26,7 +26,7 @@ HELP = "round the model's matrices to bf16, int8 or int4 while loading: faster a
 
 
 class PackedLinear(NamedTuple):
-    """A linear layer. weight: packed with `bits`, or the function of a quantised or pruned checkpoint (nn.layers.Multiply)."""
+    """A linear layer. weight: packed with `bits`, or the function of a quantized or pruned checkpoint (nn.layers.Multiply)."""
 
     weight: Any
     bits: int

@@ -53,7 +53,7 @@ class Prometheus:
     """A sink that keeps the metrics of a run. A thread writes them, so that no step waits for a disk.
 
     A run that succeeds, or stops in order to continue later, removes its file. After an error the file stays and names the error.
-    A killed run leaves its file too; the alert rules recognise it by its timestamp.
+    A killed run leaves its file too; the alert rules recognize it by its timestamp.
     """
 
     def __init__(self, run: str, textfile: Path | None, address: tuple[str, int] | None, wait: Callable[[], Wait]):

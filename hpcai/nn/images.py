@@ -1,4 +1,4 @@
-"""Group normalisation and average pooling of images, (batch, height, width, channels). Convolutions are in layers.py."""
+"""Group normalization and average pooling of images, (batch, height, width, channels). Convolutions are in layers.py."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MAX_GROUPS, MIN_GROUP_CHANNELS = 8, 4
 
 
 def group_norm(name: str, channels: int | None = None, groups: int | None = None) -> Layer:
-    """Normalise each group of channels of each image over all pixels; then scale and shift each channel.
+    """Normalize each group of channels of each image over all pixels; then scale and shift each channel.
 
     An image's result does not depend on the batch, and so not on the ranks either. channels: None infers them. groups: a divisor
     of the channels; None: the largest up to 8 that leaves 4 channels in a group, else 1. Source: Wu & He, arXiv:1803.08494.

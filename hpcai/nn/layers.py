@@ -142,14 +142,14 @@ def lazy(name: str, build: Callable[[tuple[int, ...]], Sequence[Layer]]) -> Laye
 
 
 def require_sizes(name: str, least: int = 1, **sizes: Any) -> None:
-    """Raise UsageError unless `name` is a layer's name and all sizes are whole numbers from `least` to below 2**31."""
+    """Raise UsageError unless `name` is a layer's name and all sizes are integers from `least` to below 2**31."""
     if not isinstance(name, str):
         raise UsageError(f"expected a layer's name as its first argument, got {described(name)}")
     for key, size in sizes.items():
         if not isinstance(size, (int, np.integer)) or not least <= size < 2**31:
             advice = "; to infer the inputs, give only outputs=N" if key == "outputs" and size is None else ""
             raise UsageError(
-                f"layer {name!r}: expected {key} to be a whole number from {least} to below 2**31, got {described(size)}{advice}"
+                f"layer {name!r}: expected {key} to be an integer from {least} to below 2**31, got {described(size)}{advice}"
             )
 
 
@@ -329,7 +329,7 @@ def conv2d(
 
     inputs: None infers them; then samples of (h, w) count as images of one channel. pad: zeros on each side; None: kernel // 2,
     which keeps h' = h for an odd kernel and stride 1. groups: inputs and outputs are divided into this many groups, and a group
-    of outputs reads only its own inputs. W: (kernel * kernel * inputs / groups, outputs), initialised as in `linear`.
+    of outputs reads only its own inputs. W: (kernel * kernel * inputs / groups, outputs), initialized as in `linear`.
     """
     require_sizes(name, outputs=outputs, kernel=kernel, stride=stride, groups=groups)
     pad = kernel // 2 if pad is None else pad
@@ -429,7 +429,7 @@ def dims(count: int) -> Callable[[Compute], Compute]:
 
 
 def buffer(shape: tuple[int, ...], like: Array, dtype: Any = None) -> Array:
-    """Return an uninitialised array for a result; dtype: None means that of `like`. See memory.py."""
+    """Return an uninitialized array for a result; dtype: None means that of `like`. See memory.py."""
     dtype = like.dtype if dtype is None else dtype
     xp = namespace(like)
     return memory.empty(shape, dtype) if xp is np else xp.ndarray(shape, dtype)

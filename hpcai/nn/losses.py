@@ -19,7 +19,7 @@ from hpcai.ops.signature import call_converting, converting, require_indices, ta
 class Loss(NamedTuple):
     """evaluate(dy, y, target, scale) writes dy = scale * gradient of the sum and returns (sum of losses, correct rows).
 
-    On a GPU both results are 0-d device arrays, and the call does not synchronise. counts: whether `evaluate` counts correct
+    On a GPU both results are 0-d device arrays, and the call does not synchronize. counts: whether `evaluate` counts correct
     rows; otherwise there is no accuracy. weights: (classes,) f64; the sum multiplies a row's loss by the weight of its target,
     and the mean divides that sum by the sum of these weights. taught: like `evaluate`, for training with sample weights or with
     a teacher, which needs the samples too (see teacher.py). weigh(target): the divisor of the mean for these targets, if it is

@@ -58,7 +58,7 @@ class _Lease:
 
 
 def empty(shape: tuple[int, ...], dtype: Any, xp: Any = np) -> Array:
-    """Return an uninitialised array of the library `xp`. Other libraries than numpy have pools of their own.
+    """Return an uninitialized array of the library `xp`. Other libraries than numpy have pools of their own.
 
     >>> first = empty((64, 128), np.float32)
     >>> address = first.ctypes.data

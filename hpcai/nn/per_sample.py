@@ -1,6 +1,6 @@
 """The layers and losses that are known to treat each sample on its own, and the per-sample gradients of their parameters.
 
-A layer is recognised by the function that made its passes, not by its name or kind. So a user's own layer, a wrapped layer and a
+A layer is recognized by the function that made its passes, not by its name or kind. So a user's own layer, a wrapped layer and a
 layer that is added later are all unknown until they get a row here. tests/nn/test_per_sample.py compares every row with one
 backward pass for each sample.
 """

@@ -1,4 +1,4 @@
-"""Quantised parameters: int8 or int4 levels, and scales. weight = levels * scale.
+"""Quantized parameters: int8 or int4 levels, and scales. weight = levels * scale.
 
 `arrays` are a checkpoint's arrays by name. `NAME` holds the levels in the weight's shape. `NAME.scale` holds their scales in two
 dims: one scale per output of a matrix, or per row of an embedding; for int4 one per output and group of `group` inputs. A weight
@@ -34,7 +34,7 @@ GROUP = 64
 
 
 class Form(NamedTuple):
-    """How a 2-D parameter is quantised.
+    """How a 2-D parameter is quantized.
 
     dtype: of its levels. axis: the dim along which elements share a scale. group: how many elements share a scale; 0 for all.
     """
@@ -51,7 +51,7 @@ def matrices(model: Model) -> dict[str, Layer]:
     """
     by_name = {f"{layer.shares_parameters_with or layer.name}.{layer.matrix}": layer for layer in model.layers if layer.matrix}
     if not by_name:
-        raise UsageError(f"the model {model.name} has no matrix to quantise; expected linear layers or convolutions")
+        raise UsageError(f"the model {model.name} has no matrix to quantize; expected linear layers or convolutions")
     for name, layer in by_name.items():
         if (k := layer.parameters[layer.matrix].shape[int(layer.transposed)]) > MOST:
             raise UsageError(f"{name} has {k:,} inputs, whose sum could overflow int32; expected {MOST:,} at most")
@@ -69,7 +69,7 @@ def form_and_group(name: str) -> tuple[str, int]:
 
 
 def forms(model: Model, form: str, group: int) -> dict[str, Form]:
-    """Return by name how "int8" or "int4" quantises each parameter: matrices in that format, rows of embeddings always as int8.
+    """Return by name how "int8" or "int4" quantizes each parameter: matrices in that format, rows of embeddings always as int8.
 
     group: see form_and_group. Raises: UsageError, as `matrices`.
     """
@@ -120,7 +120,7 @@ def _levels(x: Array, scale: Array, largest: np.floating) -> Array:
 
 
 def dequantise(levels: Array, scale: Array, group: int = 0) -> Array:
-    """Return the dequantised weight in f32, in the levels' shape."""
+    """Return the dequantized weight in f32, in the levels' shape."""
     rows = levels.reshape(-1, levels.shape[-1])
     for axis, (size, count) in enumerate(zip(rows.shape, scale.shape, strict=True)):
         if count != size:
@@ -129,7 +129,7 @@ def dequantise(levels: Array, scale: Array, group: int = 0) -> Array:
 
 
 def dequantise_all(arrays: Mapping[str, Array], group: int = 0) -> dict[str, Array]:
-    """Return all parameters by name, dequantised to f32, without their scales."""
+    """Return all parameters by name, dequantized to f32, without their scales."""
     scales = {f"{name}.{key}" for name in arrays for key in ("scale", "inputs") if f"{name}.scale" in arrays}
     return {
         name: dequantise(x, arrays[f"{name}.scale"], group) if f"{name}.scale" in scales else x
@@ -139,7 +139,7 @@ def dequantise_all(arrays: Mapping[str, Array], group: int = 0) -> dict[str, Arr
 
 
 def per_layer(model: Model, whole: Model, arrays: Mapping[str, Array], group: int = 0) -> list[Params]:
-    """Return each layer's parameters by their names in the layer, ready for forward. Quantised matrices are functions.
+    """Return each layer's parameters by their names in the layer, ready for forward. Quantized matrices are functions.
 
     model: the whole model, or this rank's part of it. arrays: of the whole model. Raises: CheckpointError if the arrays do not
     fit the model.

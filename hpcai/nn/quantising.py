@@ -1,4 +1,4 @@
-"""Quantisation-aware training: layers compute with the values that their int8 or int4 levels will represent.
+"""Quantization-aware training: layers compute with the values that their int8 or int4 levels will represent.
 
 The parameters stay unrounded, so that small updates add up. Gradients pass straight through the rounding, except that clipped
 inputs get no gradient. Source: Jacob et al., arXiv:1712.05877.
@@ -49,7 +49,7 @@ class Ranges:
 
 
 def quantising(model: Model, name: str | None) -> tuple[Model, Ranges | None]:
-    """Return the model with simulated quantisation, and its input ranges; None with int4, which rounds no inputs.
+    """Return the model with simulated quantization, and its input ranges; None with int4, which rounds no inputs.
 
     name: the value of --quantize: "int8", "int4" or "int4:32"; None leaves the model unchanged.
 

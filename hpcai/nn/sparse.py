@@ -35,7 +35,7 @@ def logistic(features: int, outputs: int, loss: Loss) -> Model:
 
 
 def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
-    """Return a factorisation machine for two classes: z = w x + b + the sum over pairs of features of (v_i v_j) x_i x_j.
+    """Return a factorization machine for two classes: z = w x + b + the sum over pairs of features of (v_i v_j) x_i x_j.
 
     factors: the length of a feature's vector v. Raises: UsageError for another number of outputs.
     Source: Rendle, ICDM 2010.

@@ -4,7 +4,7 @@ A row's `make(inputs, outputs, loss, split, seed, **values)` returns a Model for
 for sparse samples. If tensor-parallel ranks can split the model, `make` returns the part that `split` describes.
 
 A new model needs its function and a row here; a new option also needs its field in train/options/options.py. Checkpoints, --help
-and structured pruning read the row. Export and quantisation read the model's layers.
+and structured pruning read the row. Export and quantization read the model's layers.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ MODELS = {
     ),
     "logistic": Choice("logistic regression on sparse samples of two classes", _logistic, requires=_ON_CPU),
     "fm": Choice(
-        "a factorisation machine on sparse samples of two classes",
+        "a factorization machine on sparse samples of two classes",
         _fm,
         {"factors": 8},
         requires=_ON_CPU,

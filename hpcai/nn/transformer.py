@@ -25,7 +25,7 @@ BYTE_TOKENS = 256
 PRODUCTS = ("qkv", "out", "up", "down")
 """The matrices of a block."""
 
-_EXPECTED = {int: "a whole number from 0", float: "a number from 0", bool: "true or false", list: "a list", dict: "an object"}
+_EXPECTED = {int: "an integer from 0", float: "a number from 0", bool: "true or false", list: "a list", dict: "an object"}
 
 
 class Architecture(NamedTuple):

@@ -1,6 +1,6 @@
 """The operations of codecs, in C++; without the kernels the references run.
 
-A *block* is 256 neighbouring elements of a flat f32 array; the last block may be shorter. A block has one f32 scale, and each
+A *block* is 256 neighboring elements of a flat f32 array; the last block may be shorter. A block has one f32 scale, and each
 element has a level of a few bits: value = scale * level. `memory` is the residual of error feedback. The `*_rows_into` operations
 view x as rows of `width` elements, of which the last may be shorter; their row indices ascend.
 """

@@ -1,4 +1,4 @@
-"""Quantisation with a scale for each *group* of 16 elements, and a *width* in bits for each block of 256.
+"""Quantization with a scale for each *group* of 16 elements, and a *width* in bits for each block of 256.
 
 A block's *top* is its largest magnitude. A group's *share* is the group's largest magnitude in 255ths of the top, rounded up. In
 a block of width w the levels go from -L to L, L = 2**(w-1) - 1, and value = level * top / L * share / 255. A block of width 0 is

@@ -2,7 +2,7 @@
 
 *Lanes* are levels -limit..limit, stored as level + limit in u8 or u16. Each block of 256 elements has one scale, the same on all
 P ranks. If P * 2 * limit fits into a lane, one addition of i32 adds four u8 lanes (two u16 lanes), and no lane overflows into
-its neighbour. A *fixed-point* number is a whole number of units in i64.
+its neighbor. A *fixed-point* number is an integer of units in i64.
 """
 
 from __future__ import annotations

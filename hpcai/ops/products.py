@@ -1,4 +1,4 @@
-"""Matrix products (numpy's BLAS, or hpcai's kernel for f32), orthonormalisation, and the other operations of an mlp for
+"""Matrix products (numpy's BLAS, or hpcai's kernel for f32), orthonormalization, and the other operations of an mlp for
 regression.
 
 This module uses no Numba, so a process that only predicts with such a model saves the second that importing Numba takes.

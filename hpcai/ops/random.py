@@ -1,4 +1,4 @@
-"""Streams of random numbers: a seed is a whole number from 0 to 2**64 - 1, and different seeds have different streams."""
+"""Streams of random numbers: a seed is an integer from 0 to 2**64 - 1, and different seeds have different streams."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import numpy as np
 
 
 def check_seed(seed: int) -> int:
-    """Return the seed as an int. Raises: TypeError if it is not a whole number, ValueError if it is out of range."""
+    """Return the seed as an int. Raises: TypeError if it is not an integer, ValueError if it is out of range."""
     try:
         number = operator.index(seed)
     except TypeError:
-        raise TypeError(f"a seed is a whole number from 0 to 2^64-1, got {seed!r}") from None
+        raise TypeError(f"a seed is an integer from 0 to 2^64-1, got {seed!r}") from None
     if not 0 <= number < 2**64:
         text = number if abs(number) < 10**30 else f"a number of {number.bit_length()} bits"
-        raise ValueError(f"a seed is a whole number from 0 to 2^64-1, got {text}")
+        raise ValueError(f"a seed is an integer from 0 to 2^64-1, got {text}")
     return number
 
 

@@ -138,7 +138,7 @@ def layer_norm_into(
 def layer_norm_backward_into(
     dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, centred: bool = True, offset: float = 0.0
 ) -> Array:
-    """dx = the gradient of layer_norm_into's input; centred: whether layer_norm_into had a bias. Returns dx."""
+    """dx = the gradient of layer_norm_into's input; centered: whether layer_norm_into had a bias. Returns dx."""
     weight = weight + offset if offset else weight
     if _by_kernel(x):
         native.kernels().layer_norm_backward(*map(address, (dx, dy, x, mean, inverse, weight)), centred, *dx.shape)

@@ -1,7 +1,7 @@
 """Loops of sequence models (see jit.py): norms, embeddings, dropout, cross-entropy over a sharded vocabulary.
 
 A row is a token. As in fused.py there is no fast-math: sums are in f64, in a fixed order. An exponential in f32 is a
-polynomial (Cephes' expf, relative error 1e-7), because loops that call the C library for each element are not vectorised. An
+polynomial (Cephes' expf, relative error 1e-7), because loops that call the C library for each element are not vectorized. An
 exponential in f64 calls the library.
 """
 
@@ -238,7 +238,7 @@ def embed_gradients_into(
 
 @inlined
 def _mix(value):
-    # The finaliser of SplitMix64 (Steele, Lea & Flood, OOPSLA 2014).
+    # The finalizer of SplitMix64 (Steele, Lea & Flood, OOPSLA 2014).
     value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     value = (value ^ (value >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return value ^ (value >> np.uint64(31))

@@ -48,7 +48,7 @@ CheckedOperation: Any = _CheckedOperation
 Operation = TypeVar("Operation", bound=Callable[..., Any])
 U32: TypeAlias = int
 U64: TypeAlias = int
-"""Annotations of whole numbers below 2**32 and 2**64."""
+"""Annotations of integers below 2**32 and 2**64."""
 
 ARRAY_TYPES = {np.ndarray, np.memmap}
 """The accepted types. Other subclasses may give their values another meaning, as masked arrays do."""
@@ -58,9 +58,9 @@ MAX_CACHED_SHAPES = 1024
 
 INTEGER_TYPES = {int, *(np.dtype(kind).type for kind in "bhilqBHILQ")}
 SCALARS: dict[str, tuple[str, set[type], str, int | None]] = {
-    "int": ("i", INTEGER_TYPES, "a whole number", None),
-    "U32": ("u", INTEGER_TYPES, "a whole number from 0 to below 2**32", 2**32),
-    "U64": ("U", INTEGER_TYPES, "a whole number from 0 to below 2**64", 2**64),
+    "int": ("i", INTEGER_TYPES, "an integer", None),
+    "U32": ("u", INTEGER_TYPES, "an integer from 0 to below 2**32", 2**32),
+    "U64": ("U", INTEGER_TYPES, "an integer from 0 to below 2**64", 2**64),
     "float": ("f", INTEGER_TYPES | {float, np.float16, np.float32, np.float64}, "a number", None),
     "bool": ("b", {bool, np.bool_}, "True or False", None),
     "str": ("s", {str}, "a name", None),
@@ -257,7 +257,7 @@ def is_array(x: Any) -> bool:
 
 
 def require_indices(title: str, name: str, x: Array, limit: int) -> None:
-    """Raise ValueError unless every element of x (whole numbers) is at least 0 and below `limit`. Not checked on a device."""
+    """Raise ValueError unless every element of x (integers) is at least 0 and below `limit`. Not checked on a device."""
     if not x.size or namespace(x) is not np:
         return
     if np.maximum.reduce(x.view(f"u{x.itemsize}"), axis=None) >= limit:  # a negative number is large as unsigned
@@ -378,8 +378,8 @@ def require_positive(maker: Maker, **values: float) -> None:
 
 
 def require_counts(maker: Maker, least: int, **values: int) -> None:
-    """Raise ValueError unless all values are whole numbers of at least `least`."""
-    _require(maker, values, lambda value: value >= least and value == int(value), f"a whole number of at least {least}")
+    """Raise ValueError unless all values are integers of at least `least`."""
+    _require(maker, values, lambda value: value >= least and value == int(value), f"an integer of at least {least}")
 
 
 def require_fraction(maker: Maker, **values: float) -> None:

@@ -145,7 +145,7 @@ def lamb(layout: Layout, beta1: float = 0.9, beta2: float = 0.999, eps: float = 
 
 
 def muon(layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_decay: float = 0.01) -> Optimizer:
-    """Muon (Jordan et al. 2024): steps along orthogonalised Nesterov momentum for these matrices, and AdamW for all other arrays.
+    """Muon (Jordan et al. 2024): steps along orthogonalized Nesterov momentum for these matrices, and AdamW for all other arrays.
 
     matrices: slices of the layout with shapes (m, n), usually those between a model's first and last layer. Steps are as long as
     those of AdamW (Liu et al., arXiv:2502.16982), so that both take one learning rate. `--optimizer muon` does the same on any
@@ -274,7 +274,7 @@ OPTIMIZERS = {
         source="arXiv:1904.00962",
     ),
     "muon": Choice(
-        "orthogonalised momentum for the matrices between the first and the last layer, AdamW for the rest",
+        "orthogonalized momentum for the matrices between the first and the last layer, AdamW for the rest",
         _make_muon,
         {"lr": 1e-3, "momentum": 0.95, "weight_decay": 0.01},
         requires={

@@ -49,6 +49,6 @@ def orthogonalised(x: Array) -> Array:
 
 
 def step_into(p: Array, direction: Array, shape: tuple[int, ...], lr: float, weight_decay: float) -> None:
-    """Update the elements p of a matrix of this shape along the same elements of its orthogonalised heading."""
+    """Update the elements p of a matrix of this shape along the same elements of its orthogonalized heading."""
     p *= 1 - lr * weight_decay
     p -= (lr * RMS * sqrt(max(shape))) * direction

@@ -56,9 +56,7 @@ def sizes(text: str, ranks: int) -> Sizes:
     for part in filter(None, text.replace(" ", "").split(",")):
         axis, _, count = part.partition("=")
         if axis not in AXES or not re.fullmatch("[1-9][0-9]{0,8}", count) or axis in counts:
-            raise UsageError(
-                f"--mesh: expected dp=N,tp=N,pp=N with whole numbers from 1 and each axis at most once, got {text!r}"
-            )
+            raise UsageError(f"--mesh: expected dp=N,tp=N,pp=N with integers from 1 and each axis at most once, got {text!r}")
         counts[axis] = int(count)
     known = prod(counts.values())
     missing = [axis for axis in AXES if axis not in counts]

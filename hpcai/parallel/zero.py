@@ -226,9 +226,9 @@ MESSAGE_BYTES = 1 << 30
 
 
 class Backup:
-    """A copy of the left neighbour's shard of optimizer state, so that the shard survives the loss of that rank.
+    """A copy of the left neighbor's shard of optimizer state, so that the shard survives the loss of that rank.
 
-    In each step the neighbour sends its gradients, not its state. This rank makes the same update, with the same numbers in the
+    In each step the neighbor sends its gradients, not its state. This rank makes the same update, with the same numbers in the
     same order, so that both copies have the same bits. Cost per step: a message of a shard's gradients, and a shard's update.
     Memory: a shard of the gradients and of each array of optimizer state.
     """
@@ -245,21 +245,21 @@ class Backup:
         self.state: State = optimizer.init(self.grads)
 
     def exchange(self, grads: Array, owned: Sequence[Piece], whole: bool) -> None:
-        """Send this rank's shard of the gradients to the right neighbour, and receive the left neighbour's. Collective.
+        """Send this rank's shard of the gradients to the right neighbor, and receive the left neighbor's. Collective.
 
         whole: whether `grads` is the flat array; otherwise `grads` is the shard.
         """
         self._pass_on(scatter(grads, owned) if whole else grads, self.grads)
 
     def renew(self, state: State) -> None:
-        """Receive the left neighbour's optimizer state again, after it was loaded. Collective."""
+        """Receive the left neighbor's optimizer state again, after it was loaded. Collective."""
         for name, array in state.items():
             self._pass_on(array, self.state[name])
 
     def update(
         self, params: Array, optimizer: Optimizer, step: int, lr: float, factor: Scale, pieces: Sequence[Piece] | None = None
     ) -> None:
-        """Make the left neighbour's update, of its state and its part of the flat parameters, which it will send anyway.
+        """Make the left neighbor's update, of its state and its part of the flat parameters, which it will send anyway.
 
         pieces: those to update; by default all.
         """

@@ -19,7 +19,7 @@ from typing import Any
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
-from hpcai.core.arguments import Parser, local_path, require_file, whole_number
+from hpcai.core.arguments import Parser, integer_argument, local_path, require_file
 from hpcai.data.dataset import unseen_warnings
 from hpcai.errors import UsageError
 from hpcai.inference.rows import data_files
@@ -109,7 +109,7 @@ def _parser() -> Parser:
     parser.add_argument("--decimal", choices=(".", ","), metavar="MARK", help="a table's decimal mark, . or , (guessed)")
     parser.add_argument("--encoding", help="a table's character encoding (UTF-8, else that of training or Windows-1252)")
     parser.add_argument(
-        "--top", type=whole_number(0, 1000), default=0, help="list the N likeliest classes with their probabilities (0)"
+        "--top", type=integer_argument(0, 1000), default=0, help="list the N likeliest classes with their probabilities (0)"
     )
     parser.add_argument("--rows", choices=("all", "test"), default="all", help="test: the rows held out for testing (all)")
     parser.add_argument("--no-labels", action="store_true", help="do not read labels or compute metrics")

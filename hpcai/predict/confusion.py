@@ -49,7 +49,7 @@ def require_matplotlib() -> None:
 
 
 def plot(summary: dict[str, Any], path: Path) -> None:
-    """Write a PNG of the confusion matrix, with each row normalised. Raises: UsageError if the summary has no matrix."""
+    """Write a PNG of the confusion matrix, with each row normalized. Raises: UsageError if the summary has no matrix."""
     if "confusion" not in summary:
         raise UsageError(
             f"--plot {path} draws the confusion matrix of up to {metrics.MAX_CONFUSION_CLASSES} classes, and there is none"

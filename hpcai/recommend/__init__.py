@@ -1,1 +1,1 @@
-"""Recommendations by matrix factorisation, on embedding tables that are sharded over ranks."""
+"""Recommendations by matrix factorization, on embedding tables that are sharded over ranks."""

@@ -12,11 +12,11 @@ import numpy as np
 
 from hpcai.comm.command import run_main
 from hpcai.comm.communicator import Communicator
-from hpcai.core.arguments import Parser, argument, local_path, number, whole_number
+from hpcai.core.arguments import Parser, argument, integer_argument, local_path, number
 from hpcai.core.text import counted, duration
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.embeddings.tables import Embeddings, TablesState
-from hpcai.errors import CheckpointError, Leave, UsageError
+from hpcai.errors import CheckpointError, Preempted, UsageError
 from hpcai.optim.optimizers import adam
 from hpcai.recommend import clicks, model
 from hpcai.recommend.clicks import ClickSource
@@ -40,31 +40,31 @@ def _parser() -> Parser:
     parser = Parser(PROGRAM, __doc__)
     add = parser.add_argument
     add("--data", type=local_path, metavar="PATH", help="a MovieLens folder, or its file of ratings (generated clicks)")
-    add("--users", type=whole_number(1, 2**32), metavar="N", help=f"the users of the generated clicks ({USERS})")
-    add("--items", type=whole_number(1, 2**32), metavar="N", help=f"the items of the generated clicks ({ITEMS})")
+    add("--users", type=integer_argument(1, 2**32), metavar="N", help=f"the users of the generated clicks ({USERS})")
+    add("--items", type=integer_argument(1, 2**32), metavar="N", help=f"the items of the generated clicks ({ITEMS})")
     add(
         "--factors",
-        type=whole_number(1, 256),
+        type=integer_argument(1, 256),
         default=8,
         metavar="N",
-        help="learnt numbers of a user or item, besides a bias (8)",
+        help="learned numbers of a user or item, besides a bias (8)",
     )
     add(
         "--batch",
-        type=whole_number(1, 1 << 19),
+        type=integer_argument(1, 1 << 19),
         default=8192,
         metavar="N",
         help="the samples of a step, on all ranks together (8192)",
     )
-    add("--steps", type=whole_number(1, 2**40), metavar="N", help=f"the last step ({STEPS}; with --data, {EPOCHS} epochs)")
+    add("--steps", type=integer_argument(1, 2**40), metavar="N", help=f"the last step ({STEPS}; with --data, {EPOCHS} epochs)")
     add(
         "--lr",
-        type=argument(number(above=0, most=100)),
+        type=argument(number(above=0, max=100)),
         default=0.01,
         help="Adam's first learning rate; it falls linearly to 0 (0.01)",
     )
     add("--l2", type=argument(number(0, 100)), help=f"the penalty on the factors of each sample (0; with --data, {L2})")
-    add("--seed", type=whole_number(0, 2**64 - 1), default=0, metavar="N", help="of the data and the initial values (0)")
+    add("--seed", type=integer_argument(0, 2**64 - 1), default=0, metavar="N", help="of the data and the initial values (0)")
     add(
         "--run-dir",
         type=local_path,
@@ -74,7 +74,7 @@ def _parser() -> Parser:
     )
     add(
         "--checkpoint-steps",
-        type=whole_number(1, 2**40),
+        type=integer_argument(1, 2**40),
         default=500,
         metavar="N",
         help="steps between tests and checkpoints (500)",
@@ -88,7 +88,7 @@ def _parser() -> Parser:
         metavar="ID",
         help="print this user's best items at the end; may be repeated",
     )
-    add("--top", type=whole_number(1, 10_000), default=5, metavar="N", help="the number of these items (5)")
+    add("--top", type=integer_argument(1, 10_000), default=5, metavar="N", help="the number of these items (5)")
     parser.add_encrypt()
     return parser
 
@@ -179,7 +179,7 @@ def _train(run: Run, tables: Embeddings, source: ClickSource, options: argparse.
             run.log(loss=loss * run.comm.size)  # the run takes the mean over ranks
             if tables.steps % options.checkpoint_steps == 0 or tables.steps == options.steps:
                 test()
-    except Leave:
+    except Preempted:
         if tables.steps % options.checkpoint_steps:
             test()
         raise

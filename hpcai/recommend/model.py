@@ -1,4 +1,4 @@
-"""Logistic matrix factorisation. A row holds factors and a bias; a click's logit is the factors' product plus both biases."""
+"""Logistic matrix factorization. A row holds factors and a bias; a click's logit is the factors' product plus both biases."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from hpcai.reduce.reducer import Reducer, State, chunks_of
 
 @dataclass
 class BucketPart:
-    """Neighbouring arrays of a bucket that use the same codec and are reduced together.
+    """Neighboring arrays of a bucket that use the same codec and are reduced together.
 
     where: the part's slice of the bucket. reducer: the codec and its collective, without error feedback. feedback: whether to
     use error feedback. residual: this rank's residual; None without feedback or compression. state: the reducer's state.

@@ -491,7 +491,7 @@ def _unpack(row: Array, layout: PayloadLayout) -> Payload:
 
 
 def _row_buffer(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
-    """Return (P, bytes) uint8, uninitialised. It is one of this thread's four buffers, which are reused so that their pages and
+    """Return (P, bytes) uint8, uninitialized. It is one of this thread's four buffers, which are reused so that their pages and
     requests already exist. On a GPU it comes from cupy's pool, which knows the stream and the device.
     """
     row_bytes = _padded(nbytes)

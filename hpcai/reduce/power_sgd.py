@@ -1,6 +1,6 @@
 """PowerSGD: matrices are sent as the two thin factors of a low-rank approximation, found by one step of subspace iteration.
 
-M is a gradient matrix (n, m), r the approximation rank. P = M Q (n, r) is averaged and orthonormalised. Then Q = M^T P (m, r) is
+M is a gradient matrix (n, m), r the approximation rank. P = M Q (n, r) is averaged and orthonormalized. Then Q = M^T P (m, r) is
 averaged, and P Q^T is the mean that all ranks get. Q starts the next step, since the subspace changes little (warm start).
 
 Source: Vogels, Karimireddy & Jaggi, arXiv:1905.13727. Here Cholesky QR in f64 orthonormalises each P.
@@ -130,7 +130,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
 
 
 def _stacked(factors: Sequence[Array], shapes: list[tuple[int, int]], xp: Any) -> tuple[Array, ...]:
-    """Return the factors as neighbours in a GPU's memory; themselves if they lie so already."""
+    """Return the factors as neighbors in a GPU's memory; themselves if they lie so already."""
     if [(factor.shape, factor.dtype) for factor in factors] != [(shape, np.float32) for shape in shapes]:
         got = [described(factor) for factor in factors]
         raise ValueError(f"powersgd: expected a state of f32 factors of the shapes {shapes}, got {got}; use the reducer's init")

@@ -1,6 +1,6 @@
 """Checks for silent corruption: ranks compare digests of arrays that must have the same bits, and name the rank that differs.
 
-`require_equal` compares copies, `replay` repeats a computation on a neighbour, and `Verified` checks the payloads and sums of
+`require_equal` compares copies, `replay` repeats a computation on a neighbor, and `Verified` checks the payloads and sums of
 collectives. A repetition runs on another rank, since a broken core repeats its own error. Sources: Hochschild et al., "Cores that
 don't count", HotOS 2021; Dixit et al., arXiv:2102.11245.
 """

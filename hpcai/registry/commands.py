@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from hpcai.core.arguments import Parser, argument, nonempty, whole_number
+from hpcai.core.arguments import Parser, argument, integer_argument, nonempty
 from hpcai.core.text import counted, printable
 from hpcai.errors import UsageError
 from hpcai.registry import cards, changes, verifying
@@ -72,7 +72,7 @@ class _SubcommandParser(Parser):
 def _register(registry: Registry, args: argparse.Namespace) -> str:
     name, slash, number = args.name.partition("/")
     if slash and not (number.isdecimal() and len(number) <= 15 and 0 < int(number) <= MAX_VERSIONS):
-        raise UsageError(f"{args.name[:99]}: a version's number is a whole number from 1")
+        raise UsageError(f"{args.name[:99]}: a version's number is an integer from 1")
     version = changes.register(registry, name, args.checkpoint, args.key or "", int(number) if slash else None)
     signed = "signed" if version.signed else "not signed"
     return f"{version} is registered: step {version.step:,}, {_figures(version) or 'not evaluated'}, {signed}"
@@ -198,7 +198,7 @@ ROOT_COMMANDS = {
         "delete leftovers of killed writers, and old versions",
         {
             "--keep": {
-                "type": whole_number(0, MAX_VERSIONS),
+                "type": integer_argument(0, MAX_VERSIONS),
                 "help": "also delete a model's archived versions except the newest KEEP",
             }
         },

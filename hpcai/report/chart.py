@@ -1,4 +1,4 @@
-"""SVG charts of curves over steps. The page's style sheet sets the colours, so that they suit light and dark themes."""
+"""SVG charts of curves over steps. The page's style sheet sets the colors, so that they suit light and dark themes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DECADE = 10.0
 """Positive values that differ by at least this factor are drawn on a logarithmic axis."""
 
 COLOURS = 8
-"""This many curves get their own colour; further curves are grey."""
+"""This many curves get their own color; further curves are gray."""
 
 
 class Series(NamedTuple):
@@ -42,7 +42,7 @@ class Series(NamedTuple):
 
 
 class Axis(NamedTuple):
-    """position: maps values to the picture's coordinates. ticks: the labelled values."""
+    """position: maps values to the picture's coordinates. ticks: the labeled values."""
 
     position: Callable[[np.ndarray], np.ndarray]
     ticks: Sequence[float]
@@ -74,7 +74,7 @@ def _colour(index: int) -> str:
 
 
 def _legend(curves: dict[int, Series]) -> str:
-    """Return the legend of curves, given by the indices of their colours."""
+    """Return the legend of curves, given by the indices of their colors."""
     entries = [f'<span><i class="{_colour(i)}"></i>{escape(curve.name)}</span>' for i, curve in curves.items() if i < COLOURS]
     if grey := len(curves) - len(entries):
         entries.append(f'<span><i class="rest"></i>{grey} more</span>')

@@ -15,7 +15,7 @@ LANES = {
     "recovery": ("recoveries", "c1"),
     "failure": ("failures", "c7"),
 }
-"""The label and colour of each kind of event. Each kind that occurs in a run gets a row of marks."""
+"""The label and color of each kind of event. Each kind that occurs in a run gets a row of marks."""
 
 WIDTH, LEFT, LANE = 1000, 120, 24
 """Sizes in the picture's units."""

@@ -1,4 +1,4 @@
-"""The agent: a policy, the statistics that standardise its observations, and the progress of its training."""
+"""The agent: a policy, the statistics that standardize its observations, and the progress of its training."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hpcai.rl.fixed import FixedArrays
 from hpcai.rl.networks import network
 
 MAX_STANDARD = 10.0
-"""Standardised observations are clipped to this many deviations."""
+"""Standardized observations are clipped to this many deviations."""
 
 
 class Agent:
@@ -25,7 +25,7 @@ class Agent:
     """
 
     def __init__(self, observation_space: Any, action_space: Any, policy: Any, value: Any, seed: int):
-        """value: None for an agent without a value network, which does not standardise observations either."""
+        """value: None for an agent without a value network, which does not standardize observations either."""
         self.observation_space, self.width = observation_space, spaces.width(observation_space)
         self.action_space = action_space
         self.distribution = spaces.distribution(action_space)
@@ -101,7 +101,7 @@ class Agent:
         return actions if batched else self.distribution.action(actions, 0)
 
     def inputs(self, rows: Array, parameters: dict[str, Array]) -> Array:
-        """Return rows of observations as the networks take them, standardised by the statistics in `parameters`."""
+        """Return rows of observations as the networks take them, standardized by the statistics in `parameters`."""
         if "observations.mean" in parameters:
             rows = (rows - parameters["observations.mean"]) / parameters["observations.deviation"]
             rows = np.minimum(np.maximum(rows, -MAX_STANDARD, out=rows), MAX_STANDARD, out=rows)

@@ -12,7 +12,7 @@ import numpy as np
 
 from hpcai.comm import job, votes
 from hpcai.comm.communicator import Communicator
-from hpcai.core.arguments import require, whole
+from hpcai.core.arguments import integer, require
 from hpcai.core.text import counted, one_line, short_repr
 from hpcai.core.xp import Array
 from hpcai.coupling.channel import Channel
@@ -205,7 +205,7 @@ class Environments(gymnasium.vector.VectorEnv):
 
 def _maker(source: Any, count: Any, ranks: int, options: dict[str, Any]) -> Callable[[int], Any]:
     """Return the function that makes an environment from its number. Raises: UsageError."""
-    require(count=(count, whole(1, MAX_COUNT)))
+    require(count=(count, integer(1, MAX_COUNT)))
     if count < ranks:
         raise UsageError(f"expected at least one environment for each of {counted(ranks, 'rank')}, got count={count}")
     if isinstance(source, Channel):

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.core.arguments import number, whole, with_description
+from hpcai.core.arguments import integer, number, with_description
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.ops import random
@@ -54,7 +54,7 @@ def evolution_strategies(
     """
     even = with_description(f"an even number from 2 to {MAX_POPULATION:,}", _read_even)
     checks = {"population": (population, even), "sigma": (sigma, number(above=0)), "lr": (lr, RATE)}
-    checks |= {"weight_decay": (weight_decay, number(0)), "episode_steps": (episode_steps, whole(1))}
+    checks |= {"weight_decay": (weight_decay, number(0)), "episode_steps": (episode_steps, integer(min=1))}
 
     def new_agent(seed: int) -> Agent:
         agent = Agent(envs.single_observation_space, envs.single_action_space, policy, None, seed)
@@ -96,7 +96,7 @@ def evolution_strategies(
 
 
 def _read_even(value: Any) -> None:
-    if whole(2, MAX_POPULATION)(value) % 2:
+    if integer(2, MAX_POPULATION)(value) % 2:
         raise ValueError
 
 

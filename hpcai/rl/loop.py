@@ -15,10 +15,10 @@ from hpcai.checkpoint.format import Checkpoint
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
-from hpcai.core.arguments import Reader, one_of, require, whole
+from hpcai.core.arguments import Reader, integer, one_of, require
 from hpcai.core.output import unfailing
 from hpcai.core.text import counted, did_you_mean, name_list, short_repr
-from hpcai.errors import HpcaiError, Leave, RankFailed, RanksLost, StallError, UsageError
+from hpcai.errors import HpcaiError, Preempted, RankFailed, RanksLost, StallError, UsageError
 from hpcai.ops import blas
 from hpcai.rl import checkpoints
 from hpcai.rl.agent import Agent
@@ -93,7 +93,7 @@ def train(
             stack.enter_context(envs.reserved())
             try:
                 _run(learner, steps, options, settings)
-            except Leave:
+            except Preempted:
                 _finish(agent, envs, options.quiet)
                 raise
             _finish(agent, envs, options.quiet)
@@ -210,9 +210,9 @@ def _checked(envs: Environments, steps: int, checks: dict[str, tuple[Any, Reader
     for name in keywords.keys() - set(LoopOptions._fields):
         raise UsageError(f"there is no option {name}{did_you_mean(name, [*checks, *LoopOptions._fields])}")
     options = LoopOptions(**keywords)
-    require(steps=(steps, whole()), seed=(options.seed, whole(0, 2**64 - 1)), **checks)
+    require(steps=(steps, integer()), seed=(options.seed, integer(0, 2**64 - 1)), **checks)
     require(resume=(options.resume, one_of("never", "auto")), elastic=(options.elastic, one_of("never", "shrink")))
-    require(checkpoint_every=(options.checkpoint_every, whole(1)))
+    require(checkpoint_every=(options.checkpoint_every, integer(min=1)))
     if options.after_iteration is not None and not callable(options.after_iteration):
         raise UsageError(f"after_iteration: expected a function of the agent, got {short_repr(options.after_iteration)}")
     if not isinstance(options.run_dir, (str, os.PathLike)) and (options.run_dir is not None or options.resume == "auto"):

@@ -26,7 +26,7 @@ Passes = tuple[Callable[[Array], Array], Callable[[Array], object]]
 
 
 class Network(NamedTuple):
-    """A network's layout, its initial values, and the kinds of its layers, by which a checkpoint recognises it.
+    """A network's layout, its initial values, and the kinds of its layers, by which a checkpoint recognizes it.
 
     bind(params, grads): returns the passes on these flat arrays; with grads None only forward may be called. one_thread: a
     context in which its library sums in a fixed order. store(params): copies trained values into the user's object.

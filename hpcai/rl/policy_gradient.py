@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.arguments import number, one_of, whole
+from hpcai.core.arguments import integer, number, one_of
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.ops import integers, random
@@ -75,7 +75,7 @@ def ppo(
         envs: the environments; their actions are Discrete, a Box, or a Dict of Boxes.
         steps: train until all environments together have made this many steps, in whole rollouts.
         policy, value: the networks: hidden widths of an MLP, a list of layers, an nn.Model or a torch.nn.Module. They take
-            standardised observations. The policy returns a logit for each discrete action, or a mean for each continuous one;
+            standardized observations. The policy returns a logit for each discrete action, or a mean for each continuous one;
             the value network returns one number. A module gets the trained parameters at the end.
         rollout: the steps of each environment in an iteration.
         batch, epochs: the samples of a minibatch, at most, and the passes over each rollout.
@@ -88,15 +88,25 @@ def ppo(
         overlap: collect the next rollout during the update, with the policy from before the update. For solvers.
         options: seed, run_dir, resume, checkpoint_every, elastic, after_iteration and quiet; see the options of a run.
     Returns: the Agent, on all ranks.
-    Raises: UsageError, NonFiniteError, CheckpointError, FolderTaken, Leave, on all ranks alike.
+    Raises: UsageError, NonFiniteError, CheckpointError, FolderTaken, Preempted, on all ranks alike.
     Cost: each rank holds the whole rollout; one all-reduce of 8 bytes a parameter for each minibatch.
     Source: Schulman et al., arXiv:1707.06347.
     """
     settings = PpoSettings(
         rollout, batch, epochs, lr, gamma, gae_lambda, clip, entropy, max_grad_norm, action_std, grains, overlap
     )
-    readers = [whole(1), whole(2), whole(1), RATE, number(0, 1), number(0, 1), number(above=0), number(0), number(0)]
-    readers += [number(above=0), whole(1, MAX_GRAINS), one_of(False, True)]
+    readers = [
+        integer(min=1),
+        integer(min=2),
+        integer(min=1),
+        RATE,
+        number(0, 1),
+        number(0, 1),
+        number(above=0),
+        number(0),
+        number(0),
+    ]
+    readers += [number(above=0), integer(1, MAX_GRAINS), one_of(False, True)]
     checks = dict(zip(settings._fields, zip(settings, readers, strict=True), strict=True))
 
     def new_agent(seed: int) -> Agent:
@@ -143,8 +153,8 @@ def _iterations(state: LearnerState, envs: Environments, settings: PpoSettings) 
 
 
 def _samples(state: LearnerState, envs: Environments, collected: rollout.Rollout, settings: PpoSettings) -> tuple[Array, ...]:
-    """Update the agent's statistics. Return the valid steps: inputs, samples, log-probabilities, standardised advantages and
-    standardised returns; nothing if no step is valid. Collective.
+    """Update the agent's statistics. Return the valid steps: inputs, samples, log-probabilities, standardized advantages and
+    standardized returns; nothing if no step is valid. Collective.
     """
     agent, valid, parameters = state.agent, collected.valid, state.agent.parameters
     if not valid.any():

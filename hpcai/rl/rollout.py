@@ -127,7 +127,7 @@ class Collector:
 
 
 def advantages(rewards: Array, values: Array, ends: Array, gamma: float, gae_lambda: float) -> Array:
-    """Return the generalised advantage estimates (arXiv:1506.02438), (environments, steps). values has one step more.
+    """Return the generalized advantage estimates (arXiv:1506.02438), (environments, steps). values has one step more.
 
     The observation after an episode's last step is its final one, since the reset comes a step later. So a truncated episode
     continues with the value of that observation, a terminated episode with 0, and no estimate reaches into the next episode.

@@ -52,7 +52,7 @@ _guard = threading.Lock()
 
 
 class Locks:
-    """The locks of one run, taken by its rank 0. token: identifies the run, so that its ranks recognise each other's locks."""
+    """The locks of one run, taken by its rank 0. token: identifies the run, so that its ranks recognize each other's locks."""
 
     def __init__(self, folders: Sequence[Path], token: str = ""):
         self.folders, self.token = folders, token or uuid.uuid4().hex

@@ -20,7 +20,7 @@ from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.tuning_cache import machine
 from hpcai.comm.watchdog import timeouts
-from hpcai.core.arguments import require, whole
+from hpcai.core.arguments import integer, require
 from hpcai.core.output import unfailing
 from hpcai.core.text import name_list, short_repr
 from hpcai.core.xp import Array
@@ -218,7 +218,7 @@ class Run:
         the last step a checkpoint is complete. A step that is left by `break` does not count; see `request_stop`.
 
         Args:   total: the steps of the whole run; None: until `request_stop`.
-        Raises: Leave after a signal, with which a program ends with exit code 85; UsageError, CheckpointError; on all ranks.
+        Raises: Preempted after a signal, with which a program ends with exit code 85; UsageError, CheckpointError; on all ranks.
         Cost:   one short all-reduce in each step.
         """
         with self._errors_of_all_ranks():
@@ -356,7 +356,7 @@ class Run:
     def conclude_step(self, checkpoint: bool, last: bool) -> None:
         """Begin a checkpoint if one is due, and complete it at the end or after a signal. A second call does nothing. Collective.
 
-        Raises: Leave if a signal asked for it; CheckpointError if the last checkpoint cannot be written.
+        Raises: Preempted if a signal asked for it; CheckpointError if the last checkpoint cannot be written.
         """
         leave = None if last else signals.check(self._summed_votes, self.step)
         self._is_concluded = last
@@ -473,7 +473,7 @@ class Run:
             raise _outside(call)
         self._meet(f"{call}({total})")
         if total is not None:
-            require(total=(total, whole()))
+            require(total=(total, integer()))
         if not self._is_advanced:
             raise UsageError(
                 f"{call} expected the steps before to have ended, got a call within a step, or after a break from step "

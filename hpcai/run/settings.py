@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from hpcai.checkpoint import naming
-from hpcai.core.arguments import number, one_of, require, whole
+from hpcai.core.arguments import integer, number, one_of, require
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.monitor.event import require_sinks
@@ -49,10 +49,10 @@ def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | Non
 def checked(settings: RunSettings) -> RunSettings:
     """Return the settings with the signals by name. Raises: UsageError."""
     if settings.checkpoint_steps is not None:
-        require(checkpoint_steps=(settings.checkpoint_steps, whole(1)))
+        require(checkpoint_steps=(settings.checkpoint_steps, integer(min=1)))
     if settings.checkpoint_minutes is not None:
         require(checkpoint_minutes=(settings.checkpoint_minutes, number(above=0)))
-    require(keep_checkpoints=(settings.keep_checkpoints, whole(1)))
+    require(keep_checkpoints=(settings.keep_checkpoints, integer(min=1)))
     _check_monitoring(settings.monitoring)
     return settings._replace(signals=_signal_names(settings.signals))
 

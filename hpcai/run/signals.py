@@ -20,7 +20,7 @@ import numpy as np
 
 from hpcai.comm.handlers import handling
 from hpcai.core.xp import Array
-from hpcai.errors import Leave
+from hpcai.errors import Preempted
 
 REQUEUE, INTERRUPTED = 85, 130
 """Exit codes: the job asks for a restart; the job was ended by Ctrl-C."""
@@ -87,7 +87,7 @@ def _numbers(names: Sequence[str]) -> list[int]:
     return [signal.Signals[f"SIG{name}"] for name in names]
 
 
-def check(votes: Sequence[float] | Array, step: int, written: bool = True) -> Leave | None:
+def check(votes: Sequence[float] | Array, step: int, written: bool = True) -> Preempted | None:
     """Return how the run ends after `step`, by the sums of all ranks' votes; None if it continues. written: whether the
     checkpoint of this step was written.
     """
@@ -95,10 +95,10 @@ def check(votes: Sequence[float] | Array, step: int, written: bool = True) -> Le
         return None
     how = "with a checkpoint" if written else "without a checkpoint of it, which could not be written"
     if votes[INTERRUPT]:
-        return Leave(
+        return Preempted(
             f"interrupted: left after step {step:,} {how}; --resume auto continues from the last checkpoint", INTERRUPTED
         )
-    return Leave(
+    return Preempted(
         f"asked to leave: left after step {step:,} {how}; exit code {REQUEUE} asks for a restart with --resume auto", REQUEUE
     )
 

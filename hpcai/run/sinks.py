@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import require_file
 from hpcai.core.text import one_line, short_repr
-from hpcai.errors import Leave, UsageError
+from hpcai.errors import Preempted, UsageError
 from hpcai.monitor import Event, Sink
 from hpcai.monitor.event import Kind, Wait
 from hpcai.monitor.journal import Journal
@@ -108,7 +108,7 @@ class Sinks:
         """Send a "failure" event if the body raises an error. step: returns the number of steps done."""
         try:
             yield
-        except Leave:
+        except Preempted:
             raise
         except Exception as error:
             failure = Event("failure", step(), {"error": type(error).__name__, "message": one_line(error)})

@@ -7,7 +7,7 @@ from argparse import SUPPRESS
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from hpcai.core.arguments import Parser, argument, nonempty, number, whole
+from hpcai.core.arguments import Parser, argument, integer, nonempty, number
 from hpcai.errors import UsageError
 from hpcai.inference import weights
 from hpcai.inference.scheduler import MAX_GUESSES, SPECULATE_HELP
@@ -87,17 +87,17 @@ def _name(value: Any) -> str:
     return value
 
 
-_seconds = number(above=0, most=MAX_SECONDS, what="a number of seconds")
+_seconds = number(above=0, max=MAX_SECONDS, what="a number of seconds")
 READERS = {
-    "port": whole(0, 65535),
+    "port": integer(0, 65535),
     "name": _name,
-    "most_requests": whole(1, 1_000_000),
-    "most_mib": whole(1, 4096),
-    "most_answer_mib": whole(1, 1 << 20),
+    "most_requests": integer(1, 1_000_000),
+    "most_mib": integer(1, 4096),
+    "most_answer_mib": integer(1, 1 << 20),
     "answer_s": _seconds,
-    "stall_s": number(least=1, most=MAX_SECONDS, what="a number of seconds"),
+    "stall_s": number(min=1, max=MAX_SECONDS, what="a number of seconds"),
     "grace_s": _seconds,
-    "speculate": whole(0, MAX_GUESSES),
+    "speculate": integer(0, MAX_GUESSES),
     **dict.fromkeys(("registry", "model", "mesh", "quantize", "ssl_keyfile_password"), str),
 }
 """The readers of options. Any other option takes a text that is not empty."""

@@ -1,1 +1,1 @@
-"""Makes a checkpoint's model smaller: pruning, distillation and quantisation."""
+"""Makes a checkpoint's model smaller: pruning, distillation and quantization."""

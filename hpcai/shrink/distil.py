@@ -13,7 +13,7 @@ from hpcai.checkpoint import finding, weights
 from hpcai.core.text import counted
 from hpcai.data import older, text
 from hpcai.data.sources import TABLE_OPTIONS
-from hpcai.errors import Leave, UsageError
+from hpcai.errors import Preempted, UsageError
 from hpcai.nn import pruning
 from hpcai.run.signals import REQUEUE
 from hpcai.shrink.shrunken import ShrinkContext, Shrunken
@@ -79,8 +79,10 @@ def _without_requeue() -> Iterator[None]:
     """If a signal stops the run in this context, report that nothing was kept, and do not ask for a requeue."""
     try:
         yield
-    except Leave as stop:
+    except Preempted as stop:
         code = 128 + signal.SIGTERM if stop.exit_code == REQUEUE else stop.exit_code
-        error = Leave("stopped by a signal while the model learned; nothing was kept, so start again from the beginning", code)
+        error = Preempted(
+            "stopped by a signal while the model learned; nothing was kept, so start again from the beginning", code
+        )
         error.everywhere = stop.everywhere
         raise error from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from hpcai.core.arguments import Reader, number, whole
+from hpcai.core.arguments import Reader, integer, number
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.shrink.distil import distilled
@@ -65,7 +65,7 @@ METHODS = {
             ),
             "remove": Option("units", choice("units", "blocks"), "remove units of each layer, or whole blocks of a gpt"),
             "structured_layers": Option((), names, "layers that lose units, A,B,..., with * for any letters (all)"),
-            "multiple_of": Option(1, whole(1, 1 << 16), "leave a multiple of this many units and heads, as tp=N needs"),
+            "multiple_of": Option(1, integer(1, 1 << 16), "leave a multiple of this many units and heads, as tp=N needs"),
         },
     ),
     "teacher": Method(
@@ -74,9 +74,9 @@ METHODS = {
         str,
         "CHECKPOINT",
         {
-            "finetune": Option(5, whole(1), "epochs of the training with --teacher"),
-            "temperature": Option(1.0, number(above=0, most=1000), "divide all scores by this"),
-            "teacher_weight": Option(0.5, number(least=0, most=1), "the teacher's weight in the loss; the labels have the rest"),
+            "finetune": Option(5, integer(min=1), "epochs of the training with --teacher"),
+            "temperature": Option(1.0, number(above=0, max=1000), "divide all scores by this"),
+            "teacher_weight": Option(0.5, number(min=0, max=1), "the teacher's weight in the loss; the labels have the rest"),
         },
     ),
     "quantize": Method(

@@ -1,4 +1,4 @@
-"""Post-training quantisation of weights and activations to int8, or of weights to int4.
+"""Post-training quantization of weights and activations to int8, or of weights to int4.
 
 Activations are calibrated with histograms over some training samples. Each rank counts different samples, and the summed
 histograms do not depend on the number of ranks.
@@ -29,7 +29,7 @@ CLIP_FRACTIONS = np.arange(100, 19, -1) / 100
 
 
 def quantized(model: Shrunken, form: str, setting: ShrinkContext) -> Shrunken:
-    """Return the model quantised to int8, or with int4 weights (see nn.quantised). Collective.
+    """Return the model quantized to int8, or with int4 weights (see nn.quantised). Collective.
 
     A model that was trained with --quantize keeps the scales of its training, unless the options override them.
     """
@@ -86,7 +86,7 @@ def _rounding(name: str, counts: Array, method: str) -> Array:
     values = (np.arange(1 << 16, dtype=np.uint32) << 16).view(np.float32)[counts > 0]
     counts = counts[counts > 0]
     if not len(values) or not np.isfinite(values).all():
-        raise NonFiniteError(f"{name} multiplies NaN or infinity on samples of --data, so it is not quantised")
+        raise NonFiniteError(f"{name} multiplies NaN or infinity on samples of --data, so it is not quantized")
     order = np.argsort(values)
     values, counts = values[order].astype(np.float64), counts[order]
     low, high = values[0], values[-1] * (1 + 2**-7)  # the first bits are rounded towards 0

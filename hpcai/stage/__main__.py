@@ -18,7 +18,7 @@ def main(words: Sequence[str]) -> int:
     parser.add_argument("folder", type=Path, help="a folder on the nodes' own disks, such as /tmp")
     parser.add_argument(
         "--nodes",
-        type=arguments.whole_number(1, 10**6),
+        type=arguments.integer_argument(1, 10**6),
         help="outside Slurm and PBS: the number of nodes. After -- follows a command that starts one process on each",
     )
     dashes = words.index("--") if "--" in words else len(words)

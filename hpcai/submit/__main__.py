@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hpcai.core import commands, environment, files
-from hpcai.core.arguments import Parser, local_path, whole_number
+from hpcai.core.arguments import Parser, integer_argument, local_path
 from hpcai.core.text import counted, one_line
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.errors import HpcaiError, UsageError
@@ -78,7 +78,7 @@ def _launcher(text: str) -> str:
 
 def _parser() -> argparse.ArgumentParser:
     parser = _SubmitParser("hpcai.submit", __doc__)
-    count = whole_number(1, MAX_COUNT)
+    count = integer_argument(1, MAX_COUNT)
     parser.add_argument("--scheduler", choices=SCHEDULERS, help="the batch system (pbs if only qsub is on PATH, else slurm)")
     parser.add_argument("--nodes", type=count, default=1, help="nodes (1)")
     parser.add_argument("--ranks-per-node", type=count, default=1, help="ranks on each node (1)")
@@ -88,10 +88,10 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--cpus-per-rank", type=count, help="cores for each rank")
     parser.add_argument("--gpus-per-rank", type=count, help="GPUs for each rank")
     parser.add_argument("--launcher", type=_launcher, default="auto", help=f"how ranks are started: {_LAUNCHER.expected} (auto)")
-    lead = whole_number(1, LONGEST_LEAD_S)
+    lead = integer_argument(1, LONGEST_LEAD_S)
     parser.add_argument("--signal-seconds", type=lead, default=120, help="seconds before the end to write a checkpoint (120)")
     parser.add_argument(
-        "--max-restarts", type=whole_number(0, MAX_COUNT), default=100, help="requeue no more often than this (100)"
+        "--max-restarts", type=integer_argument(0, MAX_COUNT), default=100, help="requeue no more often than this (100)"
     )
     parser.add_argument("--sweep", action="append", default=[], metavar="OPTION=V,V,...", help="an array job; may be repeated")
     parser.add_argument("--max-parallel", type=count, metavar="N", help="run at most N tasks of --sweep at once (no limit)")

@@ -66,7 +66,7 @@ def check(job: Job) -> None:
         if name in chunk and per_rank:
             raise UsageError(f"expected --{flag}-per-rank or --select {name}=, got both; leave one out")
         if name in chunk and not chunk[name].isdecimal():
-            raise UsageError(f"--select: expected a whole number for {name}, got {chunk[name]!r}")
+            raise UsageError(f"--select: expected an integer for {name}, got {chunk[name]!r}")
 
 
 def caveats(job: Job) -> list[str]:

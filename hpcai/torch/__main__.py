@@ -19,7 +19,7 @@ from hpcai.comm import job, votes
 from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
-from hpcai.core.arguments import Parser, argument, whole
+from hpcai.core.arguments import Parser, argument, integer
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, LaunchError, UsageError
 from hpcai.torch import backends, compare, cuda_as_cpu, ending, program, spawn, start, threads, versions
@@ -71,7 +71,7 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     add("-m", dest="is_module", action="store_true", help="the program is a module, as for python -m")
     add("--compress", metavar="NAME", help="compress the gradients of every DDP model: bf16, int8, topk:0.01, powersgd:4 ...")
     add("--symmetric", action="store_true", help="keep the gradients of every DDP model in memory that a node's ranks share")
-    add("--threads", type=argument(whole(1, MOST_THREADS)), metavar="N", help="default: OMP_NUM_THREADS, or the rank's cores")
+    add("--threads", type=argument(integer(1, MOST_THREADS)), metavar="N", help="default: OMP_NUM_THREADS, or the rank's cores")
     add("--pass-local-rank", action="store_true", help="pass --local_rank=N to the program, as torch.distributed.launch did")
     add("--cuda-as-cpu", action="store_true", help='run a program that names "cuda" and "nccl" on CPUs')
     add("--backend", choices=("hpcai", "gloo"), default="hpcai", help="gloo runs the program over Gloo, to compare with")

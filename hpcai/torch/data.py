@@ -20,7 +20,7 @@ from hpcai.comm import votes
 from hpcai.comm.launch.host import boot_id
 from hpcai.comm.layout import NodeLayout
 from hpcai.core import log
-from hpcai.core.arguments import require, whole
+from hpcai.core.arguments import integer, require
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array
 from hpcai.data.loading import order
@@ -195,7 +195,7 @@ class _Shares:
                 yield numbers if is_whole else [self.indices[number] for number in numbers]
 
     def set_epoch(self, epoch: int) -> None:
-        require(epoch=(epoch, whole(0, order.MAX_EPOCH)))
+        require(epoch=(epoch, integer(0, order.MAX_EPOCH)))
         if epoch != self.epoch:
             self.epoch, self.position, self.moves = int(epoch), 0, self.moves + 1
 
@@ -209,11 +209,11 @@ class _Shares:
             raise UsageError(
                 f"expected the state_dict() of hpcai's StatefulDataLoader for such a data set, got {short_repr(state)}"
             )
-        require(samples=(state["samples"], whole(0)))
+        require(samples=(state["samples"], integer(min=0)))
         if state["samples"] != self.samples:
             raise DataError(f"expected the state's {counted(state['samples'], 'sample')}, got {self.samples:,}")
-        require(epoch=(state["epoch"], whole(0, order.MAX_EPOCH)), position=(state["position"], whole(0, self.samples)))
-        require(seed=(state["seed"], whole(0, MAX_SEED)))
+        require(epoch=(state["epoch"], integer(0, order.MAX_EPOCH)), position=(state["position"], integer(0, self.samples)))
+        require(seed=(state["seed"], integer(0, MAX_SEED)))
         self.seed, self.window, self.moves = int(state["seed"]), state["window"], self.moves + 1
         self.epoch, self.position = int(state["epoch"]), int(state["position"])
 
@@ -271,7 +271,7 @@ class StatefulDataLoader(torch_data.DataLoader):
             sampler = batch_sampler.sampler
             batch_size = batch_sampler.batch_size
             drop_last = batch_sampler.drop_last
-        require(batch_size=(batch_size, whole(1, MAX_BATCH)))
+        require(batch_size=(batch_size, integer(1, MAX_BATCH)))
         self._is_divided = isinstance(sampler, torch_data.DistributedSampler)
         if sampler is not None:
             sampled = samplers.order_of(sampler)

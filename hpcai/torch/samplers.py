@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils import data as torch_data
 
-from hpcai.core.arguments import require, whole
+from hpcai.core.arguments import integer, require
 from hpcai.data.loading.loader import MAX_SEED
 from hpcai.errors import UsageError
 
@@ -43,7 +43,7 @@ def order_of(sampler: Any) -> SamplerOrder:
     """Return a sampler's order. Raises: UsageError for a sampler whose order hpcai cannot know."""
     name = type(sampler).__name__
     if _iterates_as(sampler, "DistributedSampler", "StatefulDistributedSampler"):
-        require(seed=(sampler.seed, whole(0, MAX_SEED)))
+        require(seed=(sampler.seed, integer(0, MAX_SEED)))
         size = sampler.num_replicas
         multiple = size if sampler.drop_last else 1
         return SamplerOrder(range(len(sampler.dataset)), bool(sampler.shuffle), int(sampler.seed), sampler.rank, size, multiple)

@@ -43,7 +43,7 @@ class BucketMover:
 
 
 def symmetric_empty(*shape: int, dtype: torch.dtype = torch.float32, group: ProcessGroupHpcai | None = None) -> torch.Tensor:
-    """Return an uninitialised tensor in memory that the ranks share, so that its group's collectives copy nothing. Collective.
+    """Return an uninitialized tensor in memory that the ranks share, so that its group's collectives copy nothing. Collective.
 
     Args:   shape: its lengths.
             dtype: a dtype that numpy also has, or bfloat16.

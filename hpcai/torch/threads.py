@@ -61,14 +61,14 @@ def plan(ranks: Sequence[RankCores]) -> ThreadPlan:
     nodes = collections.defaultdict(list)
     for rank in ranks:
         nodes[rank.node].append(rank)
-    shares = {rank: share for neighbours in nodes.values() for rank, share in _shares(neighbours).items()}
+    shares = {rank: share for neighbors in nodes.values() for rank, share in _shares(neighbours).items()}
     threads = {rank: rank.asked or max(1, int(share * rank.cores / len(rank.cpus))) for rank, share in shares.items()}
     warnings = []
     if crowded := next((rank for rank in ranks if threads[rank] > shares[rank]), None):
-        neighbours = nodes[crowded.node]
+        neighbors = nodes[crowded.node]
         warnings.append(
-            f"ranks share cores, which slows every step: a node runs {counted(len(neighbours), 'rank')} with "
-            f"{counted(sum(threads[rank] for rank in neighbours), 'thread')} on {counted(_usable(neighbours), 'processor')}. "
+            f"ranks share cores, which slows every step: a node runs {counted(len(neighbors), 'rank')} with "
+            f"{counted(sum(threads[rank] for rank in neighbors), 'thread')} on {counted(_usable(neighbors), 'processor')}. "
             "Use fewer ranks or threads, or bind each rank to cores of its own"
         )
     if narrow := next((node for node in nodes.values() if 2 * _usable(node) <= node[0].node_cpus and not node[0].asked), None):
@@ -82,16 +82,16 @@ def plan(ranks: Sequence[RankCores]) -> ThreadPlan:
     return ThreadPlan([threads[rank] for rank in ranks], summary, warnings)
 
 
-def _shares(neighbours: Sequence[RankCores]) -> dict[RankCores, Fraction]:
+def _shares(neighbors: Sequence[RankCores]) -> dict[RankCores, Fraction]:
     """Return the logical processors that each rank of a node has for itself, also within a quota of processor time."""
-    users = collections.Counter(cpu for rank in neighbours for cpu in rank.cpus)
-    quota = Fraction(_usable(neighbours), len(users))
-    return {rank: quota * sum(Fraction(1, users[cpu]) for cpu in rank.cpus) for rank in set(neighbours)}
+    users = collections.Counter(cpu for rank in neighbors for cpu in rank.cpus)
+    quota = Fraction(_usable(neighbors), len(users))
+    return {rank: quota * sum(Fraction(1, users[cpu]) for cpu in rank.cpus) for rank in set(neighbors)}
 
 
-def _usable(neighbours: Sequence[RankCores]) -> int:
+def _usable(neighbors: Sequence[RankCores]) -> int:
     """Return the logical processors that the ranks of a node can use together."""
-    return min(len(frozenset[int]().union(*(rank.cpus for rank in neighbours))), neighbours[0].node_cpus)
+    return min(len(frozenset[int]().union(*(rank.cpus for rank in neighbors))), neighbours[0].node_cpus)
 
 
 def _node_cpus() -> int:

@@ -262,7 +262,7 @@ def fit(
             the original ranks, which do not wait for replacements. If no original rank is left, the run ends with exit code 85;
             a start with resume="auto" then runs the rest.
     Returns: a Trained, on all ranks alike.
-    Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption, RanksLost, Leave, OSError, on
+    Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption, RanksLost, Preempted, OSError, on
         all ranks alike.
     """
     user_objects.require_guard()

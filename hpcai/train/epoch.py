@@ -45,7 +45,7 @@ def after_step(training: Training) -> None:
     """Do the work that is due after a step: evaluate an epoch, write a checkpoint, leave. A second call does nothing.
 
     Evaluations and checkpoints use the parameters on which all replicas agree.
-    Collective. Raises: Leave if a signal asked for it; RankMismatch if replicas that should be equal differ;
+    Collective. Raises: Preempted if a signal asked for it; RankMismatch if replicas that should be equal differ;
     NonFiniteError for a queued step.
     """
     training.run.advance(training.progress.step, training.summed_votes)

@@ -1,6 +1,6 @@
 """Gradients that are bit-identical for any number of ranks, computed by grains.
 
-A *grain* is a few neighbouring samples of the global batch. Grains are the same for any number of ranks. Forward and backward run
+A *grain* is a few neighboring samples of the global batch. Grains are the same for any number of ranks. Forward and backward run
 on one grain at a time, so that no floating-point sum depends on the division among ranks. The gradients of grains are summed as
 integers (see reduce/reproducible.py). The unit follows from the largest magnitude in the previous step. If that unit does not
 fit, all ranks compute the step again.

@@ -18,8 +18,8 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.text import Tokens
 from hpcai.errors import (
     HpcaiError,
-    Leave,
     NonFiniteError,
+    Preempted,
     RankFailed,
     RankMismatch,
     RanksLost,
@@ -60,7 +60,7 @@ def run_to_end(options: Options, comm: Communicator, sinks: Sequence[Sink] = (),
 
     Rank 0 writes into `options.run_dir`: checkpoints/, metrics.jsonl, summary.json, and with `plot` loss.png. Sinks receive
     the run's events on rank 0.
-    Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption, RanksLost, Leave, OSError.
+    Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption, RanksLost, Preempted, OSError.
     """
     with signals.recording(options.signals), unfailing("stdout", "stderr"):
         options = files.complete_on_root(options, comm)
@@ -277,7 +277,7 @@ def _train(training: Training) -> None:
             after_step(training)
     except MemoryError as error:
         raise memory_check.out_of_memory(training.model, training.progress.step, error) from None
-    except Leave:
+    except Preempted:
         with contextlib.suppress(OSError, RankFailed):  # the reserved steps then count as made
             budget.settle(training)
         raise

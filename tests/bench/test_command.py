@@ -154,7 +154,7 @@ def test_a_refusal_is_one_line_before_any_measurement(tmp_path):
         ("-b 0", "expected bytes from 1"),
         ("-b 1.5M", "expected bytes from 1"),
         ("-b 1G", "expected --end of at least --begin (1 GiB), got 64 MiB"),
-        ("-f 1", "expected a whole number from 2"),
+        ("-f 1", "expected an integer from 2"),
         ("--seconds nan", "expected a number above 0"),
         ("--parts=", "expected some of link,collectives,compression,step, got ''"),
         ("--collectives allreduce,all-gather", "(is allgather meant?)"),

@@ -228,7 +228,7 @@ def test_computing_is_measured_on_the_largest_share_even_of_few_data(monkeypatch
         ("--nodes 4 -- --allreduce-algorithm mpi", "got --allreduce-algorithm mpi"),
         ("--nodes 256 --ranks-per-node 128 --batch-per-rank 1 -- --compress int8sum", "32,767"),
         ("--nodes 4 --batch-per-rank 2 -- --batch=8", "got both"),
-        ("--nodes 4,0", "expected whole numbers from 1"),
+        ("--nodes 4,0", "expected integers from 1"),
         ("--nodes 4 --link-gbit 0", "--link-gbit: expected a number"),
         ("--nodes 4 --link-file one_node.json", "got one_node.json, which has no link"),
         ("--nodes 4 --link-file absent.json", "got absent.json, which cannot be read"),

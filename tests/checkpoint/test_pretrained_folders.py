@@ -61,7 +61,7 @@ def folder_of(folder, changed=(), **fields):
         ({}, {"model_type": "gpt2", "is_causal": False}, "is_causal false"),
         ({}, {"transformers_weights": "best.safetensors"}, "transformers_weights"),
         ({}, {"model_type": "gemma3_text", "rope_parameters": {"rope_theta": 5}}, "an object for full_attention"),
-        ({}, {"hidden_size": None}, "hidden_size null; expected a whole number"),
+        ({}, {"hidden_size": None}, "hidden_size null; expected an integer"),
         ({}, {"num_hidden_layers": 10**9}, "num_hidden_layers .* to 1000"),
         ({}, {"num_hidden_layers": 2}, "1 block where config.json says num_hidden_layers 2"),
         ({}, {"num_key_value_heads": 3}, "divisor of num_attention_heads"),

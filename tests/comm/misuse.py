@@ -25,7 +25,7 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.comm.background import Background
 from hpcai.core.xp import DTYPES, float8
-from hpcai.errors import HpcaiError, Leave, UsageError
+from hpcai.errors import HpcaiError, Preempted, UsageError
 
 CELL_S = 30.0
 """How long a cell may take on a loaded machine."""
@@ -564,7 +564,7 @@ class Grudging:
 
 
 def leaves():
-    raise Leave("as asked", 85)
+    raise Preempted("as asked", 85)
 
 
 def fails_in_its_own_way():
@@ -586,7 +586,7 @@ cells(
     "UsageError RankMismatch",
     unpicklable_on_one=lambda c: c.allgather_object([1, threading.Lock()][c.rank]),
 )
-cells("allgather_object", "Leave", error_with_a_code=lambda c: c.on_root(leaves))
+cells("allgather_object", "Preempted", error_with_a_code=lambda c: c.on_root(leaves))
 cells("allgather_object", "UsageError", call_in_the_work_of_the_root=lambda c: c.on_root(lambda: c.on_root(list)))
 cells("allgather_object", "ValueError", error_of_Python=lambda c: c.on_root(lambda: int("no number")))
 

@@ -48,7 +48,7 @@ def test_processes_address_each_other_s_gpus(comm, monkeypatch):
 @pytest.mark.mpi
 @needs_kernels
 def test_background_calls_wait_for_earlier_gpu_work(comm):
-    """And what is given after `wait` waits for them. Nothing else synchronises here."""
+    """And what is given after `wait` waits for them. Nothing else synchronizes here."""
     xp, carrier = device.library("cupy"), Background()
     for i in range(20):
         x = xp.zeros(1000, np.float32)

@@ -103,7 +103,7 @@ def some_bytes(length, seed=0):
 
 
 def pass_short_and_long_arrays(comm):
-    """Each rank sends arrays to its right neighbour, which waits for them in reverse order."""
+    """Each rank sends arrays to its right neighbor, which waits for them in reverse order."""
     right, left = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
 
     def arrays(rank):

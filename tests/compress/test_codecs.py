@@ -158,7 +158,7 @@ def test_a_codec_of_ones_own_needs_two_functions():
     np.testing.assert_allclose(own.decode(payload, 101) + memory, x, atol=1e-6)
 
 
-WHOLE = Codec("whole numbers", lambda x, state: ((np.trunc(x),), state + 1), lambda payload, n: payload[0], init=lambda x: 0)
+WHOLE = Codec("integers", lambda x, state: ((np.trunc(x),), state + 1), lambda payload, n: payload[0], init=lambda x: 0)
 
 
 def test_a_custom_codec_adds_the_residual_once_and_keeps_the_exact_error():

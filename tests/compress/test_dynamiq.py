@@ -78,5 +78,5 @@ def test_the_name_takes_the_bits():
         with pytest.raises(UsageError, match=f"expected 3 to 8 bits, as in dynamiq:5; got 'dynamiq:{bits}'"):
             by_name(f"dynamiq:{bits}", 2)
     for bits in (2, 9, 5.0, "5", True, None):
-        with pytest.raises(ValueError, match="expected bits to be a whole number from 3 to 8, got"):
+        with pytest.raises(ValueError, match="expected bits to be an integer from 3 to 8, got"):
             dynamiq.dynamiq(bits)

@@ -3,7 +3,7 @@
     module = compiled([CUDA / "fold.cu"])
     module.launch("fold_sum_f32", 4, 256, [acc, x, n], seed=1)
 
-An argument is an array of numpy (its address is passed), an address or other whole number of 64 bits as an int, or a scalar of numpy
+An argument is an array of numpy (its address is passed), an address or other integer of 64 bits as an int, or a scalar of numpy
 of just the parameter's type, as for cupy's RawKernel. What was compiled is kept in build/emulated.
 """
 

@@ -90,7 +90,7 @@ UNITS = {  # samples to be predicted, what the model was trained on, whether the
     "standardised": ([-1.2, 0, 2], "f8", BYTES, False),
     "black and white as integers": ([0, 1, 1], "i8", BYTES, False),
     "enlarged": ([-9.5, 7, 3, 90.5, 20.5, 254.5], "f8", BYTES, True),
-    "standardised digits": ([-0.8, -0.8, 1.8], "f4", DIGITS, False),
+    "standardized digits": ([-0.8, -0.8, 1.8], "f4", DIGITS, False),
     "digits from 0 to 1": ([0, 0.2, 1], "f4", DIGITS, False),
     "pixels from 0 to 1": ([0, 0.2, 1], "f4", PIXELS, False),
     "the same pixels as bytes": ([0, 7, 255], "u1", PIXELS, True),
@@ -101,7 +101,7 @@ UNITS = {  # samples to be predicted, what the model was trained on, whether the
     "bytes for numbers from 0 to 1": ([0, 7, 255], "u1", NUMBERS, False),
     "the same as floats for numbers from 0 to 1": ([0, 7, 255], "f2", NUMBERS, False),
     "few bytes for fractions": ([0, 7, 9], "u1", (1.0, {"largest": 30.0, "whole": False}), False),
-    "few bytes for whole numbers": ([0, 7, 9], "u1", (1.0, {"largest": 30.0, "whole": True}), True),
+    "few bytes for integers": ([0, 7, 9], "u1", (1.0, {"largest": 30.0, "whole": True}), True),
     "counts of which one is large": ([0, 1, 0, 2, 1, 130], "f4", (1.0, {"largest": 5.0, "whole": True}), True),
     "of an older checkpoint": ([0, 7, 255], "f4", (1.0, {}), True),
 }
@@ -117,7 +117,7 @@ def test_samples_in_another_unit_than_those_of_training_are_refused(case):
 def test_test_rows_in_another_unit_are_refused():
     x = np.arange(192.0).reshape(12, 4, 4)
     data = load(x_train=x, x_test=x[:6])
-    assert data.warnings == ("x are whole numbers up to 191, from which models learn badly; as uint8 hpcai scales them",)
+    assert data.warnings == ("x are integers up to 191, from which models learn badly; as uint8 hpcai scales them",)
     for train, test in ((x, x[:6] / 1000), (x / 191, x[6:])):
         with pytest.raises(DataError, match="here: x_test has .* give numbers of the same scale"):
             load(x_train=train, x_test=test)

@@ -91,7 +91,7 @@ def test_the_score_of_a_constant_predictor():
     "target, classes, words",
     [
         (np.zeros(2, np.int64), 0, "no attribute classes"),
-        (np.zeros(2), 3, r"targets of float64 of shape \(2,\); expected whole numbers from 0 to below the 3 classes"),
+        (np.zeros(2), 3, r"targets of float64 of shape \(2,\); expected integers from 0 to below the 3 classes"),
         (np.eye(2, 3, dtype=np.int64), 3, r"targets of int64 of shape \(2, 3\)"),
     ],
 )

@@ -130,7 +130,7 @@ COLUMNS = {
     "the smallest": 5e-324 * (TURN % 7),
     "one that is huge": np.where(TURN == 5, 1e300, TURN % 3),
     "nearly constant": 1e15 + TURN % 3,
-    "two neighbours": np.where(TURN % 2, 1.0, np.nextafter(1, 2)),
+    "two neighbors": np.where(TURN % 2, 1.0, np.nextafter(1, 2)),
     "rounds": 0.1 * (TURN % 2) + 0.1,
     "f16 at its end": np.where(TURN % 2, 65504, 60000).astype(np.float16),
     "whole": (TURN % 5).astype(np.int64),

@@ -158,7 +158,7 @@ def test_an_error_cancels_the_work_of_the_others(lines, serves_threads):
             lines.await_more(1)
             with contextlib.suppress(Exception):
                 progress.advance()
-        pytest.fail("not cancelled")
+        pytest.fail("not canceled")
 
     def program(comm):
         ranks = CommunicatorRanks(comm)

@@ -202,9 +202,9 @@ def test_it_predicts_step_times_and_refuses_bad_options_once():
 
 
 WRONG = {
-    "below zero": (["--tune", "--largest", "-8"], "--largest: expected a whole number from 8 to 134,217,728, got '-8'"),
-    "too small": (["--tune", "--largest=7"], "expected a whole number from 8"),
-    "too large": (["--tune", "--largest", "9" * 30], "expected a whole number from 8"),
+    "below zero": (["--tune", "--largest", "-8"], "--largest: expected an integer from 8 to 134,217,728, got '-8'"),
+    "too small": (["--tune", "--largest=7"], "expected an integer from 8"),
+    "too large": (["--tune", "--largest", "9" * 30], "expected an integer from 8"),
     "a word": (["--tune", "--largest", "much"], "got 'much'"),
     "of nothing": (["--largest", "64"], "--largest bounds what --tune measures"),
     "no option": (["tune"], "unknown: tune"),

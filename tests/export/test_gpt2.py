@@ -129,7 +129,7 @@ def test_a_model_that_is_not_gpt2_is_refused_by_name(tmp_path):
         ({"n_layer": 3}, "has 2 blocks where config.json says n_layer 3"),
         ({"n_layer": 1}, "has 2 blocks where config.json says n_layer 1"),
         ({"n_layer": 3_000_000}, "at most 1000 layers"),
-        ({"n_layer": 2.0}, "has n_layer 2.0; expected a whole number"),
+        ({"n_layer": 2.0}, "has n_layer 2.0; expected an integer"),
         ({"n_head": None}, "has n_head None"),
         ({"n_embd": "16"}, "has n_embd '16'"),
         ({"activation_function": ["gelu"]}, r"activation_function \['gelu'\]"),

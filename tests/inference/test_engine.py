@@ -195,7 +195,7 @@ def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, m
         (GenerationRequest((1,), 1, temperature=float("nan")), "temperature is nan"),
         (GenerationRequest((1,), 1, top_k=-1), "top_k is -1"),
         (GenerationRequest((1,), 1, top_p=-0.5), "top_p is -0.5"),
-        (GenerationRequest((1,), 1, seed=-1), "a seed is a whole number"),
+        (GenerationRequest((1,), 1, seed=-1), "a seed is an integer"),
         (GenerationRequest((1,), 1, stop=((),)), "stop sequence is empty"),
     ],
 )

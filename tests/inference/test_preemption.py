@@ -47,7 +47,7 @@ def mixed_requests(rng, schema):
 
 
 def outputs_of(engine, requests, cancelled=None):
-    """Submit a request before each step, and return the outputs of each. cancelled: the id to cancel before some steps."""
+    """Submit a request before each step, and return the outputs of each. canceled: the id to cancel before some steps."""
     engine.grammars = JsonGrammars(bytes_tokenizer(), engine.vocabulary, [10])
     for branch in engine._runner.branches:
         if branch.keys is not None:  # whatever a page held before must not matter

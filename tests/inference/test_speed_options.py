@@ -133,7 +133,7 @@ def test_invalid_options_are_refused_by_name():
         settings.read(["run", "--quantize", "q4"])
     with pytest.raises(UsageError, match="from 0 to 16, got 17"):
         Engine(restored, speculate=17)
-    with pytest.raises(UsageError, match="quantised already"):
+    with pytest.raises(UsageError, match="quantized already"):
         Engine(restored._replace(identity=restored.identity | {"quantized": "int8"}), quantize="int4")
 
 

@@ -11,7 +11,7 @@ import urllib.request
 import pytest
 
 from hpcai.comm import threads
-from hpcai.errors import HpcaiError, Leave, NonFiniteError
+from hpcai.errors import HpcaiError, NonFiniteError, Preempted
 from hpcai.monitor import metrics
 from hpcai.monitor.event import Event, Wait
 from hpcai.train import step_functions
@@ -110,7 +110,7 @@ def test_a_failed_run_leaves_its_error_and_a_preempted_run_leaves_no_file(tmp_pa
         with pytest.raises(HpcaiError):
             run(tmp_path, "--metrics-textfile", str(path))
 
-    failing(Leave("asked to leave", 85))
+    failing(Preempted("asked to leave", 85))
     assert not path.exists()
     failing(NonFiniteError("the loss became nan"))
     assert written(path)["failed NonFiniteError"] == 1

@@ -1,4 +1,4 @@
-"""Which tests execute a line, and how long each takes: learnt once by running them under coverage.py.
+"""Which tests execute a line, and how long each takes: learned once by running them under coverage.py.
 
 A test is a function with all its cases: with one context for each of some 4,000 cases learning took hours and gigabytes.
 """
@@ -97,7 +97,7 @@ def _learn(root: Path, tests: list[str], to: Path) -> None:
     command = [sys.executable, "-m", "pytest", "-q", "-p", PLUGIN, "-p", "no:cacheprovider", "--timeout", "300", *tests]
     done = subprocess.run(command, cwd=root, env={**os.environ, TO: str(to), "PYTHONPATH": str(root)})
     if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
-        raise SystemExit(f"the tests could not be learnt from: pytest ended with {done.returncode}")
+        raise SystemExit(f"the tests could not be learned from: pytest ended with {done.returncode}")
 
 
 # As a plugin of pytest, in the process that learns.

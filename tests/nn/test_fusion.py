@@ -97,7 +97,7 @@ def test_per_sample_gradients_of_a_grouped_convolution(side):
     np.testing.assert_allclose(total, np.tensordot(weights, each, 1))
 
 
-@pytest.mark.parametrize(("groups", "message"), [(0, "whole number"), (1.5, "whole number"), (4, "divides 6"), (3, "and 8 out")])
+@pytest.mark.parametrize(("groups", "message"), [(0, "integer"), (1.5, "integer"), (4, "divides 6"), (3, "and 8 out")])
 def test_wrong_groups_are_refused(groups, message):
     with pytest.raises(UsageError, match=message):
         nn.sequential("own", nn.conv2d("c", outputs=8, groups=groups), loss=nn.softmax_cross_entropy(), inputs=(4, 4, 6))

@@ -140,7 +140,7 @@ def test_operations_agree_with_their_references(flag):
         ({"head_width": 5}, 1, "must form pairs"),
         ({"architecture": "window=3"}, 1, "expected a JSON object"),
         ({"architecture": '{"windows": 3}'}, 1, "got 'windows'"),
-        ({"architecture": '{"window": 2.5}'}, 1, "window to be a whole number"),
+        ({"architecture": '{"window": 2.5}'}, 1, "window to be an integer"),
         ({"architecture": '{"epsilon": NaN}'}, 1, "epsilon to be a number from 0"),
         ({"architecture": '{"biases": ["q"]}'}, 1, "got 'q'"),
         ({"architecture": '{"rope": {"rope_type": "mrope"}}'}, 1, "got 'mrope'"),

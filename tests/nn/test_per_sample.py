@@ -163,7 +163,7 @@ def centred(params, cache, x):
 
 LINEAR = nn.linear("scores", 6, 3)
 REFUSED = {
-    "layer 'centre'": (nn.Layer("centre", {}, centred, centred), LINEAR),
+    "layer 'center'": (nn.Layer("centre", {}, centred, centred), LINEAR),
     "layer 'disguised'": (nn.relu("disguised")._replace(forward=centred), LINEAR),
     "layer 'again'": (nn.linear("first", 6, 6), nn.linear("again", 6, 6)._replace(shares_parameters_with="first"), LINEAR),
     "layer 'across' cannot compute one sample": (nn.linear("qkv", 6, 18), nn.attention("across", 1, 2), LINEAR),

@@ -1,4 +1,4 @@
-"""Quantised parameters: levels near the weight, and checkpoints that do not fit are refused."""
+"""Quantized parameters: levels near the weight, and checkpoints that do not fit are refused."""
 
 import numpy as np
 import pytest
@@ -68,7 +68,7 @@ def test_a_parameter_that_is_missing_or_of_another_shape_is_named(name):
 
 
 def test_a_model_without_matrices_is_not_quantised():
-    with pytest.raises(UsageError, match="the model bare has no matrix to quantise"):
+    with pytest.raises(UsageError, match="the model bare has no matrix to quantize"):
         quantised.matrices(nn.sequential("bare", nn.relu(), loss=nn.mean_squared_error()))
 
 

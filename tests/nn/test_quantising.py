@@ -1,4 +1,4 @@
-"""Training with rounded numbers: what PyTorch's fake quantisation computes, and what the small model will compute."""
+"""Training with rounded numbers: what PyTorch's fake quantization computes, and what the small model will compute."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""The kernels of quantised products for VNNI, on any processor: their text with each instruction as a function (vnni.hpp)."""
+"""The kernels of quantized products for VNNI, on any processor: their text with each instruction as a function (vnni.hpp)."""
 
 import ctypes
 import shutil

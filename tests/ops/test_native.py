@@ -93,7 +93,7 @@ def test_every_16_bit_value_widens_and_comes_back(name):
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("name", ["f16", "bf16"])
 def test_narrowing_rounds_to_nearest_even_everywhere(name):
-    """Every 16-bit value, the ties between neighbours, and a float to each side of both."""
+    """Every 16-bit value, the ties between neighbors, and a float to each side of both."""
     every = np.arange(1 << 16, dtype=np.uint16).view(DTYPES[name]).astype(np.float64)
     every = np.sort(every[np.isfinite(every)])
     ties = (every[1:] + every[:-1]) / 2

@@ -18,7 +18,7 @@ def f(*shape, scale=3.0):
 
 
 def extreme():
-    """Return 1,003 values, which fill no whole number of vectors, with those at which an exponential is cut off."""
+    """Return 1,003 values, which fill no integer of vectors, with those at which an exponential is cut off."""
     return np.concatenate([f(993), np.array([0, -0.0, 13.3, -13.3, 90, -90, 1e-40, np.inf, -np.inf, np.nan], F)])
 
 

@@ -109,7 +109,7 @@ def test_gaps_between_arrays_stay_zero(name):
 
 @pytest.mark.parametrize("shape", [(24, 8), (8, 24), (16, 16)])
 def test_muon_is_that_of_torch(shape, monkeypatch):
-    """torch orthogonalises in bfloat16, with which 1e-6 has no meaning; here it does so in f64."""
+    """torch orthogonalizes in bfloat16, with which 1e-6 has no meaning; here it does so in f64."""
     torch = pytest.importorskip("torch")
     monkeypatch.setattr(torch.Tensor, "bfloat16", lambda x: x.clone())
     layout, rng = arena.layout({"weight": shape}), np.random.default_rng(0)

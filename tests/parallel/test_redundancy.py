@@ -1,4 +1,4 @@
-"""Copies of shards that neighbours keep."""
+"""Copies of shards that neighbors keep."""
 
 import pytest
 

@@ -59,7 +59,7 @@ def training_table(ready):
 
 
 def scores(path, table):
-    """What a model says of a table, by plain numpy: numbers are standardised, and each category has a column of its own."""
+    """What a model says of a table, by plain numpy: numbers are standardized, and each category has a column of its own."""
     saved = hpcai.load(path)
     known = {column["name"]: column for column in saved.encoding["columns"]}
     x = [(table[name] - known[name]["mean"]) / known[name]["deviation"] for name in "ab"]

@@ -130,7 +130,7 @@ def test_a_residual_is_delivered_or_kept_exactly_once(name, size):
 
 
 def test_feedback_without_keep_adds_the_residual_and_copies_the_new_one():
-    """By hand: whole numbers are said, and the residual is the memory, not more, not less; None is none."""
+    """By hand: integers are said, and the residual is the memory, not more, not less; None is none."""
 
     def reduce(x, comm, state):
         sent = np.trunc(x)

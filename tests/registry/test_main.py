@@ -185,7 +185,7 @@ def test_a_policy_has_a_largest_size_and_keys_of_known_curves(command, tmp_path)
 def test_a_number_that_is_none_and_a_missing_report_are_refused(command, tmp_path):
     run = checkpoint(tmp_path / "run")
     for name in ("ash/0", "ash/-1", "ash/x", "ash/"):
-        assert "number is a whole number from 1" in command("register", name, run, code=2)
+        assert "number is an integer from 1" in command("register", name, run, code=2)
     assert command("register", "ash/1", run).startswith("ash/1 is registered")
     assert "report none.txt cannot be read" in command("attest", "ash", "export", "none.txt", code=2)
 

@@ -58,7 +58,7 @@ OPTIONS = {"ebc59ed": "--keep 1 --run run"} | dict.fromkeys(("5da87d0", "c37b5bf
 
 
 def data(folder: Path) -> None:
-    """Write the data of all runs. They follow from whole numbers, so that every version of numpy makes the same."""
+    """Write the data of all runs. They follow from integers, so that every version of numpy makes the same."""
     (folder / "data").mkdir()
     i = np.arange(60)
     a, b, c = (i * 37 % 101, i * i * 13 % 97 - 40, i * 7 % 11)
@@ -101,7 +101,7 @@ def write(commit: str, name: str, into: Path) -> float:
 
 
 def register(run: Path, into: Path) -> None:
-    """Write a registry of two versions, of which the first is signed and in production, and a quantised model's folder."""
+    """Write a registry of two versions, of which the first is signed and in production, and a quantized model's folder."""
     with tempfile.TemporaryDirectory() as scratch:
         shutil.copytree(run, Path(scratch, "run"))
         for command in (

@@ -38,7 +38,7 @@ def test_results_are_those_of_gymnasium(name, ranks):
     [
         (lambda comm: rl.Environments("CartPol-v1", 2, comm), "cannot be made.*CartPole"),
         (lambda comm: rl.Environments("CartPole-v1", 1, comm), "at least one environment for each of 2 ranks"),
-        (lambda comm: rl.Environments("CartPole-v1", None, comm), "count: expected a whole number"),
+        (lambda comm: rl.Environments("CartPole-v1", None, comm), "count: expected an integer"),
         (lambda comm: rl.Environments("CartPole-v1", 2 + comm.rank, comm), "the same count and spaces"),
         (lambda comm: rl.Environments(["CartPole-v1", "Acrobot-v1"][comm.rank], 2, comm), "the same count and spaces"),
         (lambda comm: rl.Environments(gymnasium.make("CartPole-v1"), 2, comm), "a function that returns a new gymnasium.Env"),

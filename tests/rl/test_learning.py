@@ -301,7 +301,7 @@ def test_dropped_episodes_do_not_move_evolution():
         ({"rollout": 10**12}, UsageError, "a rollout needs"),
         ({"run_dir": "/dev/null/run"}, UsageError, "cannot be written"),
         (lambda rank: {"seed": rank}, UsageError, "seed: expected the same on all ranks"),
-        (lambda rank: {"batch": 2 - rank}, UsageError, "batch: expected a whole number from 2"),
+        (lambda rank: {"batch": 2 - rank}, UsageError, "batch: expected an integer from 2"),
     ],
 )
 def test_misuse_is_an_error_on_all_ranks(more, error, message):

@@ -15,7 +15,7 @@ import hpcai
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
 from hpcai.core import nests
-from hpcai.errors import Leave
+from hpcai.errors import Preempted
 
 example, compress, disturbance, at = sys.argv[1:]
 names = {"__name__": "__main__"}
@@ -40,7 +40,7 @@ def disturbed_steps(run, total):
             if step + 1 == int(at) and disturbance == "kill":
                 run.request_checkpoint()
             yield step
-    except Leave:
+    except Preempted:
         leave("owed-end.npy", names["reducer"].owed(like=parameters()))
         raise
 

@@ -14,7 +14,7 @@ import pytest
 import hpcai
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
-from hpcai.errors import CheckpointError, Leave
+from hpcai.errors import CheckpointError, Preempted
 from hpcai.run import signals
 from tests import command
 from tests.run import ledger_program
@@ -39,7 +39,7 @@ def start_on_threads(folder, ranks, every, ending, at):
     """Run until the `ending` in step `at`. Return each rank's state if the steps are complete."""
 
     def program(comm):
-        with contextlib.suppress(Leave, Crash), hpcai.Run(folder, comm, checkpoint_steps=every, quiet=True) as run:
+        with contextlib.suppress(Preempted, Crash), hpcai.Run(folder, comm, checkpoint_steps=every, quiet=True) as run:
             rows = np.arange(ROWS)[comm.chunk(ROWS)]
             state, by_row, samples = run.track(
                 state=new_state(TOTAL),

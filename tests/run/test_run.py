@@ -13,7 +13,7 @@ import hpcai
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
-from hpcai.errors import CheckpointError, FolderTaken, HpcaiError, Leave, UsageError
+from hpcai.errors import CheckpointError, FolderTaken, HpcaiError, Preempted, UsageError
 from hpcai.run import exchange, lock, signals
 from hpcai.run import run as run_module
 
@@ -105,7 +105,7 @@ def test_one_ranks_signal_ends_all_with_a_checkpoint(tmp_path, vote, code):
                 run.votes[vote] = comm.rank == 1 and step == 3
 
     error = errors_of(3, program)
-    assert (type(error), error.exit_code) == (Leave, code)
+    assert (type(error), error.exit_code) == (Preempted, code)
     assert "after step 4 with a checkpoint" in str(error)
     assert "resume='auto'" in str(error)
     assert count(tmp_path, 2, 9) == once(9)
@@ -123,7 +123,7 @@ def test_a_real_signal_counts_and_handlers_are_restored(tmp_path, when):
                 if when == "in a step":
                     os.kill(os.getpid(), signal.SIGUSR1)
 
-    with pytest.raises(Leave, match="after step 1 "):
+    with pytest.raises(Preempted, match="after step 1 "):
         program()
     assert [signal.getsignal(number) for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)] == before
     with hpcai.Run(tmp_path, threads.alone()) as run:
@@ -369,7 +369,7 @@ WRONG_USES = {
     "other names": (lambda run: run.track(**{f"x{run.comm.rank}": np.zeros(1)}), "'track(x0)' on rank 0 and 'track(x1)'"),
     "a late name": (track_in_a_step, "all names before the first step, got late"),
     "no name": (lambda run: run.track(), "state by name"),
-    "a total that is no integer": (lambda run: run.steps(1e4), "total: expected a whole number"),
+    "a total that is no integer": (lambda run: run.steps(1e4), "total: expected an integer"),
     "a bad total on one rank": (lambda run: run.steps(9 if run.comm.rank else -1), "'steps(-1)' on rank 0"),
     "no function": (lambda run: run.repeat(9), "expected a function"),
     "elastic without ULFM": (lambda run: run.repeat(print, 9, elastic=True), "elastic: "),
@@ -417,7 +417,7 @@ def test_a_run_of_the_trainer_is_not_taken_for_ones_own(tmp_path):
         ({"run_dir": 3}, "run_dir: expected a folder"),
         ({"run_dir": "a/checkpoints/step-000000003"}, "the folder above"),
         ({"resume": True}, "resume: expected 'auto'"),
-        ({"checkpoint_steps": 0}, "checkpoint_steps: expected a whole number from 1"),
+        ({"checkpoint_steps": 0}, "checkpoint_steps: expected an integer from 1"),
         ({"checkpoint_minutes": float("nan")}, "checkpoint_minutes: expected a number above 0"),
         ({"keep_checkpoints": 0}, "keep_checkpoints"),
         ({"signals": "TERM"}, "signals: expected a list"),
@@ -499,7 +499,7 @@ def test_a_signal_in_a_last_step_ends_the_next_steps(tmp_path):
                     if step == 1:
                         os.kill(os.getpid(), signal.SIGTERM)
 
-    with pytest.raises(Leave, match="after step 2 with a checkpoint"):
+    with pytest.raises(Preempted, match="after step 2 with a checkpoint"):
         program()
 
 
@@ -511,7 +511,7 @@ def test_a_late_signal_ends_the_next_run(tmp_path, when):
                 os.kill(os.getpid(), signal.SIGTERM)
         if when == "after the steps":
             os.kill(os.getpid(), signal.SIGTERM)
-    with pytest.raises(Leave, match="after step 1 "), hpcai.Run(tmp_path / "second", threads.alone()) as run:
+    with pytest.raises(Preempted, match="after step 1 "), hpcai.Run(tmp_path / "second", threads.alone()) as run:
         list(run.steps(9))
 
 

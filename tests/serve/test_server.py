@@ -423,7 +423,7 @@ def test_a_server_that_cannot_start_says_why_in_one_line(tmp_path, options, code
         (["--ssl-keyfile", "/nowhere"], "give --ssl-certfile"),
         (["--ssl-keyfile-password", "secret"], "give --ssl-certfile"),
         (["--name", "a/b/c"], "--name: expected NAME or OWNER/NAME"),
-        (["--port", "65536"], "--port: expected a whole number"),
+        (["--port", "65536"], "--port: expected an integer"),
         (["--stall-s", "nan"], "--stall-s: expected a number of seconds"),
         (["--prot", "1"], "is --port meant"),
     ],

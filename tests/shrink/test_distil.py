@@ -9,7 +9,7 @@ import pytest
 import hpcai
 from hpcai import run_threads
 from hpcai.checkpoint import weights
-from hpcai.errors import CheckpointError, Leave, UsageError
+from hpcai.errors import CheckpointError, Preempted, UsageError
 from hpcai.shrink import distil
 from hpcai.shrink.smaller import smaller
 from tests.serve.trained import trained
@@ -66,7 +66,7 @@ def test_a_signal_ends_it_without_asking_for_a_restart(tmp_path, table, monkeypa
         return fit(*passed, **options, after_step=lambda step: os.kill(os.getpid(), signal.SIGTERM))
 
     monkeypatch.setattr(distil, "fit", stopped)
-    with pytest.raises(Leave, match="nothing was kept") as left:
+    with pytest.raises(Preempted, match="nothing was kept") as left:
         smaller(path, tmp_path / "small", {"teacher": path}, data=data, finetune=99)
     assert left.value.exit_code == 128 + signal.SIGTERM
     assert [*tmp_path.iterdir()] == []

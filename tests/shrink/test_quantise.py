@@ -1,4 +1,4 @@
-"""Quantised checkpoints: smaller files that predict nearly as before, in whole numbers, on any number of ranks."""
+"""Quantized checkpoints: smaller files that predict nearly as before, in integers, on any number of ranks."""
 
 import numpy as np
 import pytest

@@ -1,7 +1,7 @@
 """A model of Slurm 22.05 to 25.11: the answers of scontrol and sacct, a job's variables, and the GPUs that a step sees.
 
 22.05 and 24.11 were compared with running clusters, except for sacct. The other versions follow Slurm's release notes and its
-list of job states, and are otherwise assumed to behave like their neighbours.
+list of job states, and are otherwise assumed to behave like their neighbors.
 """
 
 import itertools

@@ -117,7 +117,7 @@ def test_the_directives_for_pbs(capsys, tmp_path):
         (["--select=a=b+4:c=d"], "expected NAME=VALUE"),
         (["--select=mpiprocs=2"], "give --ranks-per-node"),
         (["--select=ngpus=1", "--gpus-per-rank=1"], "got both"),
-        (["--select=ngpus=many"], "expected a whole number"),
+        (["--select=ngpus=many"], "expected an integer"),
         (["--name=two words"], "as in two_words"),
         (["--account=it's"], "without quotes"),
         (["--partition="], "expected a value"),

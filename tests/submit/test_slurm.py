@@ -204,7 +204,7 @@ def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
 
 @pytest.fixture(scope="module")
 def cancelled(slurm, tmp_path_factory):
-    """A run that is under way, to be cancelled."""
+    """A run that is under way, to be canceled."""
     return Run(slurm, tmp_path_factory.mktemp("cancelled"), training=("--checkpoint-steps", "0"))
 
 

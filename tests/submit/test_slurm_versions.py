@@ -25,7 +25,7 @@ HISTORIES = {  # tasks, answers of scontrol, answer of sacct, exit code, message
     "sacct lags": (2, MISSED, {"0": RUNS}, 1, "no result"),
     "tasks are never listed": (3, [{"0": DONE}], {"1-2%2": "CANCELLED"}, 143, "task 7_2: CANCELLED"),
     "a task limit": (3, [{"0": DONE, "1-2%2": "PENDING"}, {"1": DONE, "2%2": "PENDING"}, {"2": DONE}], None, 0, "COMPLETED\n"),
-    "pending tasks are cancelled": (4, [{"0": DONE, "1-3%2": "CANCELLED"}], None, 143, "CANCELLED, COMPLETED\n"),
+    "pending tasks are canceled": (4, [{"0": DONE, "1-3%2": "CANCELLED"}], None, 143, "CANCELLED, COMPLETED\n"),
     "a failed task is requeued": (2, [{"0": "FAILED 1:0", "1": RUNS}, {"0": RUNS, "1": DONE}, {"0": DONE}], None, 0, DONE),
     "the controller restarts": (1, [{"": RUNS}, *[None] * 50, {"": DONE}], None, 0, DONE),
     "the controller stays down": (1, [{"": RUNS}, *[None] * slurm.UNREACHABLE_AFTER], None, 1, "no result"),

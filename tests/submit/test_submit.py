@@ -240,15 +240,15 @@ def test_files_tell_whether_a_run_is_finished(capsys, tmp_path, had, now, steps,
 
 
 OWN = {
-    "no nodes": (["--nodes", "0"], "--nodes: expected a whole number from 1 to 1,000,000, got '0'"),
-    "a word": (["--ranks-per-node", "two"], "expected a whole number from 1 to 1,000,000, got 'two'"),
-    "below zero": (["--cpus-per-rank", "-3"], "--cpus-per-rank: expected a whole number from 1"),
-    "other digits": (["--gpus-per-rank", "\u0663"], "--gpus-per-rank: expected a whole number from 1"),
-    "very many digits": (["--nodes", "9" * 5000], "--nodes: expected a whole number from 1"),
-    "restarts below zero": (["--max-restarts=-1"], "--max-restarts: expected a whole number from 0"),
+    "no nodes": (["--nodes", "0"], "--nodes: expected an integer from 1 to 1,000,000, got '0'"),
+    "a word": (["--ranks-per-node", "two"], "expected an integer from 1 to 1,000,000, got 'two'"),
+    "below zero": (["--cpus-per-rank", "-3"], "--cpus-per-rank: expected an integer from 1"),
+    "other digits": (["--gpus-per-rank", "\u0663"], "--gpus-per-rank: expected an integer from 1"),
+    "very many digits": (["--nodes", "9" * 5000], "--nodes: expected an integer from 1"),
+    "restarts below zero": (["--max-restarts=-1"], "--max-restarts: expected an integer from 0"),
     "a lead that Slurm does not take": (
         ["--signal-seconds", "65536"],
-        "--signal-seconds: expected a whole number from 1 to 65,535",
+        "--signal-seconds: expected an integer from 1 to 65,535",
     ),
     "a launcher": (["--launcher", "ssh"], "invalid choice: 'ssh'"),
     "unknown": (["--node", "2"], "unrecognized arguments: --node 2 (is --nodes meant?)"),

@@ -15,7 +15,7 @@ SHAPES = ((), (0,), (1,), (7,), (3, 5), (40, 1000))
 
 
 def drawn(shape, dtype, *seed):
-    """Small whole numbers, of which sums are exact, other ones on each rank."""
+    """Small integers, of which sums are exact, other ones on each rank."""
     rng = np.random.default_rng([dist.get_rank(), *seed])
     return torch.from_numpy(rng.integers(0, 5, shape)).to(dtype)
 

@@ -17,7 +17,7 @@ DTYPES = (torch.uint8, torch.int8, torch.int32, torch.int64, *REAL)
 
 
 def of_rank(rank, *shape, dtype=torch.float32, seed=0):
-    """Small whole numbers, whose sums are exact in all dtypes."""
+    """Small integers, whose sums are exact in all dtypes."""
     source = torch.Generator().manual_seed(100 * seed + rank)
     return torch.randint(0, 5, shape, generator=source).to(dtype)
 

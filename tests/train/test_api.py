@@ -169,7 +169,7 @@ class Odd(mine.Rows):
         ),
         ("length", DataError, r"of rank 0 have lengths \[240, 60\], but on rank 1 \[239, 60\]"),
         ("shape", DataError, r"take gave samples of shape \(4,\), but before of shape \(5,\)"),
-        ("label", DataError, "take gave the label [345]; expected whole numbers from 0 to below the 3 classes"),
+        ("label", DataError, "take gave the label [345]; expected integers from 0 to below the 3 classes"),
         ("optimizer", RankMismatch, "after step 8 the parameters of rank 1 differ from those of rank 0"),
     ],
 )
@@ -393,7 +393,7 @@ def test_events_arrive_in_order_on_rank_0(tmp_path):
         ({"step": 3}, "there is no option 'step' (is steps meant?)"),
         ({"lr": "high"}, "lr: expected a number above 0 to 3e+38, got 'high'"),
         ({"lr": -1}, "lr: expected a number above 0"),
-        ({"batch": 1.5}, "batch: expected a whole number from 1, got 1.5"),
+        ({"batch": 1.5}, "batch: expected an integer from 1, got 1.5"),
         ({"compress": 8}, "compress: expected a text"),
         ({"model": 7}, "gave int; expected an hpcai.nn.Model"),
         ({"data": 7}, "gave int; expected (x, y)"),

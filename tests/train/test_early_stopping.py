@@ -144,7 +144,7 @@ def test_another_fraction_is_refused_by_its_name(tmp_path):
         ("--keep-best validation_loss", "needs --validation FRACTION, got no --validation"),
         ("--validation 1", "--validation: expected a number above 0 below 1, got '1'"),
         ("--validation 0", "--validation: expected a number above 0 below 1, got '0'"),
-        ("--patience 0", "--patience: expected a whole number from 1, got '0'"),
+        ("--patience 0", "--patience: expected an integer from 1, got '0'"),
         ("--keep-best f1", "--keep-best: expected one of validation_loss, validation_accuracy, test_loss"),
     ],
 )

@@ -375,7 +375,7 @@ def test_each_output_lies_where_its_option_says(tmp_path, capsys):
 
 @pytest.mark.parametrize("options", [{}, {"momentum": 0.5}, {"weight_decay": 0.5}], ids=str)
 def test_muon_takes_its_options_as_the_function_does(tmp_path, options):
-    """Of an mlp of three matrices the one between the first and the last is orthogonalised."""
+    """Of an mlp of three matrices the one between the first and the last is orthogonalized."""
     more = {"momentum": "mu", "weight_decay": "weight_decay"}
 
     def own_optimizer(model):

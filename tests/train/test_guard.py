@@ -69,7 +69,7 @@ def test_the_step_before_a_checkpoint_is_replayed(tmp_path):
 
 
 def test_state_is_compared_before_the_checkpoint_after_a_signal(tmp_path, monkeypatch):
-    monkeypatch.setattr(signals, "check", lambda votes, step, written=True: hpcai.errors.Leave("", 85) if step == 3 else None)
+    monkeypatch.setattr(signals, "check", lambda votes, step, written=True: hpcai.errors.Preempted("", 85) if step == 3 else None)
     assert found(Flip("optimizer", 2, 3, 20), run_dir=str(tmp_path)).ranks == (2,)
     assert resume.newest(tmp_path) is None
 

@@ -89,16 +89,16 @@ def test_an_incompatible_mesh_is_refused_before_anything_is_written(tmp_path, te
 @pytest.mark.parametrize(
     "flags, words",
     [
-        (["--zero", "4"], "--zero: expected a whole number from 0 to 3, got '4'"),
+        (["--zero", "4"], "--zero: expected an integer from 0 to 3, got '4'"),
         (["--zero", "2", "--compress", "int8", "--dtype", "f32"], "--zero 2 needs --compress none"),
         (["--zero", "1", "--optimizer", "lamb"], "lamb needs --zero 0, got --zero 1"),
         (["--recompute", "--pipeline-schedule", "zb-h1"], "zb-h1 does not work with --recompute"),
         (["--model", "mlp"], "needs --model gpt or llama, got --model mlp"),
         (["--data", "digits", "--model", "gpt"], "--model gpt needs --data text:PATH"),
-        (["--micro-batches", "0"], "--micro-batches: expected a whole number from 1"),
+        (["--micro-batches", "0"], "--micro-batches: expected an integer from 1"),
         (["--compress", "reproducible", "--dtype", "f32", "--trace-file", "t.json"], "does not work with --trace-file t.json"),
         (["--pipeline-chunks", "2"], "--pipeline-chunks 2 needs --pipeline-schedule interleaved"),
-        (["--sample-bytes", "-1"], "--sample-bytes: expected a whole number from 0"),
+        (["--sample-bytes", "-1"], "--sample-bytes: expected an integer from 0"),
         (["--pipeline-schedule", "2f2b"], "--pipeline-schedule: expected one of gpipe, 1f1b, interleaved, zb-h1, got '2f2b'"),
     ],
 )
@@ -298,7 +298,7 @@ def five_steps(chosen, comm, samples):
 
 
 def test_arrays_that_tensor_parallel_ranks_all_have_stay_the_same_bits(tmp_path, text):
-    """Whatever compression makes of their neighbours."""
+    """Whatever compression makes of their neighbors."""
     flags = [*text, "--dtype", "f32", "--mesh", "dp=2,tp=2", "--compress", "topk:0.05", "--compress-smallest", "0"]
     chosen = options(tmp_path, *flags)
 

@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.gpu import streams
-from hpcai.errors import DataError, Leave, NonFiniteError
+from hpcai.errors import DataError, NonFiniteError, Preempted
 from hpcai.nn.losses import Loss
 from hpcai.run import signals
 from hpcai.strategies.wrappers import mixed
@@ -261,7 +261,7 @@ def test_a_signal_leaves_after_its_own_step_with_all_losses(tmp_path, monkeypatc
         step(run)
 
     monkeypatch.setattr(loop, "_step", signalled)
-    with pytest.raises(Leave, match="after step 3 with a checkpoint"):
+    with pytest.raises(Preempted, match="after step 3 with a checkpoint"):
         train(2, chosen(tmp_path, f"{MLP} {CUDA} --steps 5"))
     assert column(tmp_path, "step") == [1, 2, 3]
     monkeypatch.setattr(loop, "_step", step)

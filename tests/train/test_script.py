@@ -233,7 +233,7 @@ import sys
 from pathlib import Path
 
 import hpcai
-from hpcai.errors import Leave, NonFiniteError
+from hpcai.errors import Preempted, NonFiniteError
 from tests.train import mine
 
 class Failing(mine.Program):
@@ -247,7 +247,7 @@ def model():
 if __name__ == "__main__":
     try:
         hpcai.fit(model, mine.points, **dict(word.split("=") for word in sys.argv[1:]))
-    except (Leave, NonFiniteError):
+    except (Preempted, NonFiniteError):
         comm = hpcai.init()
         print("caught", comm.allgather_object(comm.rank), file=sys.stderr, flush=True)
         sys.exit(3)

@@ -81,10 +81,10 @@ class ModelConfig(NamedTuple):
     path: str
 
     def whole(self, key: str, default: int | None = None, least: int = 1, most: int = (1 << 31) - 1) -> int:
-        """Return a whole number; `default` for null or a missing field."""
+        """Return an integer; `default` for null or a missing field."""
         value = default if self.fields.get(key) is None else self.fields[key]
         if type(value) is not int or not least <= value <= most:
-            raise self.refused(key, f"a whole number from {least}" + f" to {most}" * (type(value) is int and value > most))
+            raise self.refused(key, f"an integer from {least}" + f" to {most}" * (type(value) is int and value > most))
         return value
 
     def number(self, key: str, default: float = 0.0) -> float:

@@ -93,7 +93,7 @@ def translate(source: ModelConfig) -> Translation:
         sizes["n_inner"] = config["n_inner"]
     for key, value in sizes.items():
         if type(value) is not int or not 0 < value < 1 << 31:
-            raise CheckpointError(f"{source.path} has {key} {value!r}; expected a whole number from 1")
+            raise CheckpointError(f"{source.path} has {key} {value!r}; expected an integer from 1")
     dropout, tied = config.get("resid_pdrop", 0.1), config.get("tie_word_embeddings", True)
     if type(dropout) not in (int, float) or not 0 <= dropout < 1 or type(tied) is not bool:
         raise CheckpointError(

@@ -100,7 +100,7 @@ def download(name: str, file: str, revision: str | None) -> Path | None:
         elif status in (401, 403, 404):
             problem = (
                 f"the hub gives no access to a model of that name (HTTP {status}); check the name, and for a gated or private "
-                "model accept its licence and set HF_TOKEN"
+                "model accept its license and set HF_TOKEN"
             )
         else:
             problem = (

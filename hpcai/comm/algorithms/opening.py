@@ -42,7 +42,7 @@ class Payload(NamedTuple):
 
 
 def rounds(nodes: int, node: int) -> list[Round]:
-    """Return a leader's exchanges. Groups of nodes are ranges, and merge with their neighbours.
+    """Return a leader's exchanges. Groups of nodes are ranges, and merge with their neighbors.
 
     >>> rounds(3, 1)
     [Round(node=0, sent=range(1, 2), received=range(0, 0)), Round(node=0, sent=range(0, 0), received=range(0, 3))]

@@ -1,4 +1,4 @@
-"""Synchronisation of hosts and GPUs. Streams wait for each other by events; a host waits for a GPU only in `synchronize`.
+"""Synchronization of hosts and GPUs. Streams wait for each other by events; a host waits for a GPU only in `synchronize`.
 
 MPI and the CPU kernels know nothing of streams, so the host must wait for a GPU's writes before they read the memory.
 """

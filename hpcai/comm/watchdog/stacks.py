@@ -29,7 +29,7 @@ PACKAGE = os.path.dirname(PACKAGE_DIR) + os.sep
 LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 _methods, _waits = set[CodeType](), set[CodeType]()
-"""The code of communicators' methods, and of methods that wait for one message, by which a stack's frames are recognised."""
+"""The code of communicators' methods, and of methods that wait for one message, by which a stack's frames are recognized."""
 
 _STREAMS = {"allgather_each": "allgather", "exchange_each": "exchange_each"}
 """The collectives on several arrays, each with the name under which its calls are compared or reported."""
@@ -58,14 +58,14 @@ THREADS = 4
 
 
 def communicator(kind: type[T]) -> type[T]:
-    """Decorate a communicator class, so that its methods are recognised on stacks."""
+    """Decorate a communicator class, so that its methods are recognized on stacks."""
     functions = [inspect.unwrap(method) for method in vars(kind).values() if isinstance(method, FunctionType)]
     _methods.update(function.__code__ for function in functions)
     return kind
 
 
 def waits(method: Callable[..., T]) -> Callable[..., T]:
-    """Decorate a method that waits for a message, so that it is recognised on stacks."""
+    """Decorate a method that waits for a message, so that it is recognized on stacks."""
     _waits.add(method.__code__)
     return method
 

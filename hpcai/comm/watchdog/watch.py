@@ -10,7 +10,7 @@ sees the states of its processes. If that contact is silent, the next one is tri
 Every step has a timeout, so a report takes seconds even if ranks are dead. Between questions the thread sleeps; every few seconds
 it checks whether this rank has waited long enough for a warning.
 
-Each communicator of a host program (guest.py) has its own watch, by which a rank also tells its neighbours of its end.
+Each communicator of a host program (guest.py) has its own watch, by which a rank also tells its neighbors of its end.
 """
 
 from __future__ import annotations
@@ -172,9 +172,9 @@ class Watch:
         return {"rank": self.rank, "node": packed(self.ask(sorted(ranks), request["limit_s"]))}
 
     def tell_end(self) -> None:
-        """Tell the two neighbouring ranks, if they answer, that this rank makes no more calls.
+        """Tell the two neighboring ranks, if they answer, that this rank makes no more calls.
 
-        If some ranks have ended while others wait for them, two of them are neighbours.
+        If some ranks have ended while others wait for them, two of them are neighbors.
         """
         calls = json.dumps([self.rank, [[comm.path, comm.calls] for comm in list(self.family)]]).encode()
         for rank in {(self.rank - 1) % self.size, (self.rank + 1) % self.size} - set(self.left):
@@ -380,7 +380,7 @@ def start_guest(world: Any) -> Watch:
 
 
 def end_guests(tell: bool = True) -> None:
-    """Close the watches of the host's communicators. tell: whether they first tell their neighbours of this rank's end."""
+    """Close the watches of the host's communicators. tell: whether they first tell their neighbors of this rank's end."""
     while guests:
         guest = guests.pop()
         if tell:

@@ -404,14 +404,14 @@ def _array_inputs(
         return inputs._replace(scale=BYTE_SCALE, shift=BYTE_SHIFT, notes=(f"x: {arrays.SCALED}",))
     if follows_model and model.scales and x.ndim == 2:
         inputs.encoding["scales"] = model.scales
-        return inputs._replace(notes=("x: each feature is standardised as in the checkpoint",))
+        return inputs._replace(notes=("x: each feature is standardized as in the checkpoint",))
     may_standardize = not follows_model and not options.for_own_model and x.ndim == 2 and x.shape[1] <= MAX_ENCODED_COLUMNS
     if may_standardize and arrays.far_features(drawn := rows.stacked(names).astype(np.float32)).any():
         inputs.encoding["scales"] = _usable(arrays.fit_scales(drawn), rows)
-        return inputs._replace(notes=("x: each feature is standardised by the training rows, in predictions too",))
+        return inputs._replace(notes=("x: each feature is standardized by the training rows, in predictions too",))
     is_ids = options.for_own_model and x.dtype.kind in "iu"
     if not is_ids and (largest := float(np.abs(x, dtype=np.float64).max(initial=0))) > LARGE:
-        warning = f"inputs reach {largest:.3g}, and are not standardised; models learn best from values near 1"
+        warning = f"inputs reach {largest:.3g}, and are not standardized; models learn best from values near 1"
         return inputs._replace(warnings=(warning,))
     return inputs
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from hpcai.comm import job, sameness
 from hpcai.comm.communicator import Communicator
-from hpcai.core.arguments import number, one_of, require, whole
+from hpcai.core.arguments import integer, number, one_of, require
 from hpcai.core.text import counted, in_bytes, short_repr
 from hpcai.core.xp import Array
 from hpcai.data import sharding, transforms
@@ -93,22 +93,22 @@ def loader(
 
     def checked() -> dict[str, Any]:
         require(
-            batch=(batch, whole(1, MAX_BATCH)),
-            workers=(workers, whole(0, MAX_WORKERS)),
-            timeout=(timeout, number(above=0, most=86400)),
+            batch=(batch, integer(1, MAX_BATCH)),
+            workers=(workers, integer(0, MAX_WORKERS)),
+            timeout=(timeout, number(above=0, max=86400)),
         )
         for name, value in (("drop_last", drop_last), ("cache", cache), ("skip_broken", skip_broken)):
             require(**{name: (value, one_of(False, True))})
-        require(seed=(seed, whole(0, MAX_SEED)))
+        require(seed=(seed, integer(0, MAX_SEED)))
         require(
             split=(split, one_of(None, *dict.fromkeys((*splits.CHOICES, *splits.SPLITS)))),
             image_mode=(image_mode, one_of("RGB", "L", "RGBA", None)),
         )
         require(token_dtype=(token_dtype, one_of(None, "uint8", "uint16", "uint32", "int32", "int64")))
         if not isinstance(shuffle, bool):
-            require(shuffle=(shuffle, whole(1)))
+            require(shuffle=(shuffle, integer(min=1)))
         if context is not None:
-            require(context=(context, whole(1, MAX_CONTEXT)))
+            require(context=(context, integer(1, MAX_CONTEXT)))
         return {
             "source": sorted(listing.places_of(source)),
             "seed": seed,
@@ -350,7 +350,7 @@ class Loader:
 
     def set_epoch(self, epoch: int) -> None:
         """Go to the start of an epoch, unless the loader is in that epoch already, as after a resume. All ranks call this."""
-        require(epoch=(epoch, whole(0, MAX_EPOCH)))
+        require(epoch=(epoch, integer(0, MAX_EPOCH)))
         if epoch != self.epoch:
             self._move(int(epoch), 0)
 
@@ -390,7 +390,7 @@ class Loader:
         own = self.state()
         if not isinstance(state, Mapping) or state.get("format") != STATE_FORMAT or not state.keys() >= own.keys() - {"digest"}:
             raise UsageError(f"expected the result of Loader.state(), of format {STATE_FORMAT}, got {short_repr(state)}")
-        require(samples=(state["samples"], whole(0)))
+        require(samples=(state["samples"], integer(min=0)))
         if (state["samples"], state["files"]) != (own["samples"], own["files"]):
             then = counted(state["samples"], "sample") if state["samples"] != own["samples"] else "other names or sizes"
             raise DataError(
@@ -403,5 +403,5 @@ class Loader:
                 "restore the files, or begin a new epoch with set_epoch"
             )
         limits = {"seed": MAX_SEED, "epoch": MAX_EPOCH, "position": self.samples, "window": self.samples}
-        require(**{f"the state's {name}": (state[name], whole(0, most)) for name, most in limits.items()})
+        require(**{f"the state's {name}": (state[name], integer(0, most)) for name, most in limits.items()})
         return {name: int(state[name]) for name in limits}

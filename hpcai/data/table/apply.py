@@ -163,7 +163,7 @@ class RowEncoder:
         return features, width, unseen
 
     def hashed(self, by_name: Mapping[str, Cells], z: Array) -> Array:
-        """Return the sparse cells of the rows. z: their standardised numbers."""
+        """Return the sparse cells of the rows. z: their standardized numbers."""
         is_raw = "missing" not in self.encoding
         numeric = [column["name"] for column in self.numeric]
         keys = {}
@@ -378,7 +378,7 @@ class Table:
         return where, dict(zip(self.position, block.columns, strict=True))
 
     def _selected_rows(self) -> tuple[list[int], Array]:
-        """Return the length of each block, and the sorted numbers of the labelled rows that training took for the subset."""
+        """Return the length of each block, and the sorted numbers of the labeled rows that training took for the subset."""
         lengths, present, targets, keys, row_signatures = zip(
             *(self._survey(read()) for read in self.table.blocks()), strict=True
         )

@@ -191,7 +191,7 @@ def equals(cells: Cells, text: str) -> Array:
 
 
 def has_comma(texts: Cells) -> bool:
-    """Return whether a comma may occur in some strings. This looks at their bytes at once, and perhaps at their neighbours'."""
+    """Return whether a comma may occur in some strings. This looks at their bytes at once, and perhaps at their neighbors'."""
     content = texts.buffers()[2]
     return content is not None and bool((np.frombuffer(content, np.uint8) == ord(",")).any())
 

@@ -1,6 +1,6 @@
 """Turns a table's columns into features, and records the encoding that predictions need.
 
-Numbers are standardised. Categories become one-hot features, or are hashed into sparse features. Hashing takes any number of
+Numbers are standardized. Categories become one-hot features, or are hashed into sparse features. Hashing takes any number of
 different values, keeps no list of them, and also gives a feature to values that training did not see.
 
 Source: Weinberger et al., ICML 2009, arXiv:0902.2206.
@@ -89,7 +89,7 @@ class TableFeatures(NamedTuple):
 
 
 def dense_features(numbers: list[NumberColumn], categories: Sequence[CategoryColumn], rows: RowSplit) -> TableFeatures:
-    """Return the standardised numbers, followed by a one-hot feature for each category that occurs in the training rows.
+    """Return the standardized numbers, followed by a one-hot feature for each category that occurs in the training rows.
 
     Only the training rows determine the scale. The list `numbers` is emptied, so that each column's memory is freed early.
     Raises: DataError if the features do not fit into memory, or if a number in a test row is beyond any scale.
@@ -145,7 +145,7 @@ def _one_hot_columns(categories: Sequence[CategoryColumn], rows: RowSplit) -> li
 def hashed_features(
     numbers: list[NumberColumn], categories: Sequence[CategoryColumn], rows: RowSplit, count: int, bits: int, is_raw: bool
 ) -> TableFeatures:
-    """Return sparse features of all `count` rows: numbers, standardised by the training rows, and hashed categories.
+    """Return sparse features of all `count` rows: numbers, standardized by the training rows, and hashed categories.
 
     is_raw: see `hashed_keys`.
     """
@@ -222,7 +222,7 @@ def hash_feature(name: str, value: str | None, bits: int) -> int:
 
 
 def hashed_cells(z: Array, numeric: Sequence[str], categories: Mapping[str, CodedTexts], bits: int) -> Array:
-    """Return the sparse cells of a table's rows, (rows, columns). A numeric column is one feature whose value is the standardised
+    """Return the sparse cells of a table's rows, (rows, columns). A numeric column is one feature whose value is the standardized
     number; each value of a categorical column is a feature whose value is 1.
 
     z: (rows, numeric columns) standardised numbers; numeric: their names. categories: from `hashed_keys`.
@@ -268,7 +268,7 @@ def leakage_warnings(x: Array, y: Array, names: list[str], columns: list[str]) -
 def _standardized(
     numbers: list[NumberColumn], rows: RowSplit, width: int
 ) -> tuple[list[Array], list[dict[str, Any]], tuple[str, ...]]:
-    """Return (train, others), each (rows, width) f32 with the standardised numbers first; each column's encoding; and
+    """Return (train, others), each (rows, width) f32 with the standardized numbers first; each column's encoding; and
     warnings.
     """
     encoding, constant, outliers = list[dict[str, Any]](), list[str](), list[str]()

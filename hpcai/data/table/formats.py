@@ -454,7 +454,7 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
 
 
 def _sheet_cell(cell: Any, empty: Any) -> Any:
-    """Return a sheet's cell with whole numbers as integers, and dates as times."""
+    """Return a sheet's cell with integers as integers, and dates as times."""
     if isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**53:
         return int(cell)
     if type(cell) is datetime.date:

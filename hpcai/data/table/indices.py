@@ -1,4 +1,4 @@
-"""Recognises numbers that are no quantities: indices, identifiers, and numbers that stand for a missing value."""
+"""Recognizes numbers that are no quantities: indices, identifiers, and numbers that stand for a missing value."""
 
 from __future__ import annotations
 

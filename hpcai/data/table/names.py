@@ -85,7 +85,7 @@ def header_scorer(expected: Collection[str]) -> Callable[[Iterable[str]], int]:
 def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str], list[str]]:
     """Return the columns that an option's list means, and the parts that mean no column.
 
-    A command line cuts a list at every comma, so neighbouring parts may be one name. Case matters only between columns that
+    A command line cuts a list at every comma, so neighboring parts may be one name. Case matters only between columns that
     differ in nothing else.
 
     >>> find_columns(["City", "state", "Depth [m]", "size"], ["City, state", "Depth [m]", "City"])

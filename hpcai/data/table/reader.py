@@ -138,7 +138,7 @@ load_csv = load
 def table_dataset(name: str, table: OpenTable, options: DataOptions, known: Sequence[Problem] = ()) -> Dataset:
     """Return a table as a data set, whose notes say how each column was read.
 
-    Numbers are standardised with the mean and deviation of the training rows, dates become numbers, and categories become
+    Numbers are standardized with the mean and deviation of the training rows, dates become numbers, and categories become
     one-hot. A fifth of the rows is for testing (see splits.py), unless the table's parts give the split.
 
     Raises: one DataError with all that is wrong with the cells, and the options that help. known: problems that were
@@ -364,7 +364,7 @@ def _build_dataset(
     warnings = _column_warnings(judged.guesses)
     if (earlier := (roles.like or {}).get("split")) and earlier["name"].casefold() != (roles.group or roles.time).casefold():
         flag = f"--{earlier['by']}-column {quoted(earlier['name'])}"
-        warnings.insert(0, f"the checkpoint's run had {flag}; without it the test rows include rows that it learnt from")
+        warnings.insert(0, f"the checkpoint's run had {flag}; without it the test rows include rows that it learned from")
     encoding = featurize.table_encoding(x.encoding, y.encoding)
     record = {ROWS: _record(split, x, y, bool(options.hash_bits))._asdict()} if encoding["columns"] else {}
     return dataset._replace(

@@ -35,7 +35,7 @@ class ColumnRoles(NamedTuple):
 
 
 def expected_names(options: DataOptions) -> set[str]:
-    """Return the names by which the header is recognised."""
+    """Return the names by which the header is recognized."""
     labels = _label_parts(options)
     named = (",".join(labels), *labels, options.group, options.time, options.weight, *options.ignore, *options.categorical)
     return {normalize_name(name) for name in (*named, *(name for name, _ in options.columns)) if name}

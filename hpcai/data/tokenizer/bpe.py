@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm.communicator import Communicator
-from hpcai.core.arguments import local_path, require_file, whole_number
+from hpcai.core.arguments import integer_argument, local_path, require_file
 from hpcai.core.files import replacing
 from hpcai.core.memory import available
 from hpcai.core.text import counted, short_repr
@@ -59,14 +59,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--output", type=local_path, default=FILE, metavar="FILE", help="the file to write (default: %(default)s)")
     add(
         "--vocab-size",
-        type=whole_number(256, MAX_VOCABULARY),
+        type=integer_argument(256, MAX_VOCABULARY),
         default=32_000,
         metavar="N",
         help="the number of tokens, with the 256 bytes and the special tokens (default: %(default)s)",
     )
     add(
         "--min-frequency",
-        type=whole_number(1, 2**53),
+        type=integer_argument(1, 2**53),
         default=1,
         metavar="N",
         help="merge only pairs that occur at least N times (default: %(default)s)",

@@ -1,4 +1,4 @@
-"""The merges of byte-pair encoding: the most frequent pair of neighbouring tokens becomes a new token, again and again.
+"""The merges of byte-pair encoding: the most frequent pair of neighboring tokens becomes a new token, again and again.
 
 The distinct words lie in one array, and each position knows the number of the pair that begins there. A merge visits only the
 positions of its pair. All pairs that a merge creates contain the new token, so no pair gains positions later: a pair's list of

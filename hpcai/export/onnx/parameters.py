@@ -1,4 +1,4 @@
-"""A checkpoint's parameters in an ONNX graph, and the products that use them. int8 and int4 weights stay quantised in the file.
+"""A checkpoint's parameters in an ONNX graph, and the products that use them. int8 and int4 weights stay quantized in the file.
 
 An int8 product is written with QuantizeLinear and DequantizeLinear around it (QDQ), which runtimes fuse into an integer product.
 """
@@ -71,7 +71,7 @@ class Parameters:
         return self.graph.add("DequantizeLinear", levels, self.graph.constant(scale), zeros, **attributes)
 
     def rounded_input(self, x: str, name: str) -> str:
-        """Return x as the matrix `name` sees it: rounded, if the matrix quantises its input."""
+        """Return x as the matrix `name` sees it: rounded, if the matrix quantizes its input."""
         if f"{name}.inputs" not in self.arrays:
             return x
         scale, zero = self.arrays[f"{name}.inputs"]

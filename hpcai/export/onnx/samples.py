@@ -40,7 +40,7 @@ _F32, _F64 = 1, 11
 
 
 def _columns(graph: Graph, columns: Sequence[Mapping[str, Any]], imputes: bool, marks: Sequence[float]) -> str:
-    """Standardise numbers in f64, as training does, and one-hot encode strings; an unseen category becomes all zeros.
+    """Standardize numbers in f64, as training does, and one-hot encode strings; an unseen category becomes all zeros.
 
     imputes: whether NaN is replaced by the mean. marks: further numbers that are missing.
     """

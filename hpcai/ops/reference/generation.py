@@ -39,7 +39,7 @@ def _scales(groups, bits):
 
 
 def _words(x, panels):
-    """Return a matrix (k, n) as bytes (panels, blocks, lines, 32 columns, 4): a word has neighbouring elements of a column."""
+    """Return a matrix (k, n) as bytes (panels, blocks, lines, 32 columns, 4): a word has neighboring elements of a column."""
     words = x.reshape(len(x), -1, 4 // x.itemsize, panels, COLUMNS).transpose(3, 0, 1, 4, 2)
     return np.ascontiguousarray(words).view(np.uint8)
 
@@ -97,7 +97,7 @@ def lowbit_product_into(out, x, packed, bits, bias=None):
 
 
 def grouped_attention_into(y, keys, values, x, slots, positions, tables, angles, norms, scale, window, cap, epsilon):
-    """Normalise and turn queries and keys, write keys and values into the cache, then y = softmax(scale q k^T) v."""
+    """Normalize and turn queries and keys, write keys and values into the cache, then y = softmax(scale q k^T) v."""
     width, half = x.shape[3], angles.shape[2]
     for out, row, slot, position, (cos, sin) in zip(y, x, slots, positions, angles, strict=True):
         turned = row[:, :-1].copy()

@@ -4,11 +4,11 @@ A payload is a sequence of blocks of 256 elements. A block begins with a byte of
 follows. RAW: its own bytes follow, since coding would not shorten them. Otherwise these parts follow:
 
 1. If MASKED, 32 bytes with a bit for each element that is not +0. The other parts then hold only these elements.
-2. The *centre*, an exponent near the mean of the exponents.
+2. The *center*, an exponent near the mean of the exponents.
 3. A byte for each element: the sign and the upper 7 bits of the mantissa.
 4. Unless SHORT, the lower 16 bits of each mantissa.
-5. The exponents, in up to 5 levels of one 2-bit digit. At level L the digits 0, 1 and 2 stand for centre - 2L, centre - 2L - 1
-   and centre + L + 1, and 3 refers to the next level. For 64 elements at a time, each level has the low bits of its digits and
+5. The exponents, in up to 5 levels of one 2-bit digit. At level L the digits 0, 1 and 2 stand for center - 2L, center - 2L - 1
+   and center + L + 1, and 3 refers to the next level. For 64 elements at a time, each level has the low bits of its digits and
    then their high bits.
 6. The exponents that no level holds, a byte each.
 

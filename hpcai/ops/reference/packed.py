@@ -119,7 +119,7 @@ def pack_levels_into(packed, weight):
 
 
 def level_product_into(out, x, packed, scales, scale, zero, bias=None):
-    """out = (levels of x - zero) weight, an exact sum of whole numbers, times both scales, + bias."""
+    """out = (levels of x - zero) weight, an exact sum of integers, times both scales, + bias."""
     weight = packed[: x.shape[1] * out.shape[1]].view(np.int8).reshape(x.shape[1], out.shape[1])
     sums = (round_to_levels(x, scale, zero).astype(np.float64) - zero) @ weight
     out[...] = sums.astype(np.float32) * (np.float32(scale) * scales)

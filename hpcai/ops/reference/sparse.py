@@ -88,7 +88,7 @@ def sparse_steps_into(
 ) -> None:
     """Make one SGD step for each row in `rows`, on the loss log(1 + exp(-z)) for label 1 and log(1 + exp(z)) for label 0.
 
-    z = bias + sum of weight[feature] * value. With `factors` (f, k), of a factorisation machine, z also has the product of each
+    z = bias + sum of weight[feature] * value. With `factors` (f, k), of a factorization machine, z also has the product of each
     pair of values times the dot product of their features' factors. The rows up to ends[i] use the learning rate rates[i], and
     add their losses before the step to losses[i].
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from hpcai.comm.communicator import Communicator
-from hpcai.core.arguments import one_of, require, whole
+from hpcai.core.arguments import integer, one_of, require
 
 MergeRule = Literal["sum", "mean", "max", "min", "first", "reset"]
 
@@ -56,7 +56,7 @@ def sharded(value: Any, axis: int = 0) -> Declared:
             axis: along which the arrays are cut.
     Raises: UsageError.
     """
-    require(axis=(axis, whole(-MAX_DIMS, MAX_DIMS - 1)))
+    require(axis=(axis, integer(-MAX_DIMS, MAX_DIMS - 1)))
     return Declared(value, Declaration("sharded", axis=int(axis)))
 
 

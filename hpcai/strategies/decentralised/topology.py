@@ -75,7 +75,7 @@ def _complete(ranks: int, number: int, seed: int) -> Round:
 
 
 TOPOLOGIES = {
-    "ring": Topology("the mean with both neighbours", _ring, lambda ranks: 1),
+    "ring": Topology("the mean with both neighbors", _ring, lambda ranks: 1),
     "exp": Topology(
         "the mean with the rank 1, 2, 4, ... further, in turn", _exponential, _doublings, source="Ying et al., arXiv:2110.13363"
     ),

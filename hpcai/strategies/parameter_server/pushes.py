@@ -162,7 +162,7 @@ class Pushes:
         return payload
 
     def _empty_payload(self, x: Array) -> Payload:
-        """Return uninitialised arrays of the shapes that the codec sends for x."""
+        """Return uninitialized arrays of the shapes that the codec sends for x."""
         assert self.coding is not None
         payload, _ = self.coding.codec.encode(np.zeros_like(x), self.coding.codec.init(x))
         return tuple(np.empty_like(part) for part in payload)

@@ -1,10 +1,10 @@
 """Mirrors of the slices of asynchronous parameter servers (see asynchronous.py), so that a run survives the loss of a server.
 
-Each server mirrors its left neighbour's slices. The neighbour forwards every gradient, and answers its worker only when the
+Each server mirrors its left neighbor's slices. The neighbor forwards every gradient, and answers its worker only when the
 mirror has the gradient too. Both make the same updates in the same order, so that the mirror has the same bits.
 
-    server -> right neighbour   COPY an update; LAST, when no more will come
-    server -> left neighbour    COPIED, with the worker whose gradient has arrived
+    server -> right neighbor   COPY an update; LAST, when no more will come
+    server -> left neighbor    COPIED, with the worker whose gradient has arrived
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from hpcai.strategies.strategy import PersistentArray, Setup
 
 
 class ServerMirror:
-    """One server's mirror of its left neighbour, and its messages to both neighbours.
+    """One server's mirror of its left neighbor, and its messages to both neighbors.
 
     applied: the gradients that the mirror has; unacknowledged: workers whose last gradient the right neighbour may still lack.
     """
@@ -47,7 +47,7 @@ class ServerMirror:
         expect(self.left)
 
     def forward(self, request: ServerRequest) -> None:
-        """Send the right neighbour an update that this server is about to make."""
+        """Send the right neighbor an update that this server is about to make."""
         worker, pushes = int(request.worker), self.served.pushes
         send_request(self.cluster.comm, self.right, request._replace(kind=COPY), self._header).wait()
         if not pushes.in_memory:
@@ -70,13 +70,13 @@ class ServerMirror:
             self._expect(source)
 
     def end(self) -> None:
-        """Tell the right neighbour that no more updates follow, once it has acknowledged all. May be called again."""
+        """Tell the right neighbor that no more updates follow, once it has acknowledged all. May be called again."""
         if not self.unacknowledged and not self._sent_last:
             send_request(self.cluster.comm, self.right, ServerRequest(LAST), self._header).wait()
             self._sent_last = True
 
     def _follow(self, request: ServerRequest) -> None:
-        """Make the left neighbour's update. The worker may continue once its gradient has arrived here."""
+        """Make the left neighbor's update. The worker may continue once its gradient has arrived here."""
         backup, pushes, receives = self.backup, self.served.pushes, list[Pending]()
         for piece in backup.owned:
             if pushes.in_memory:
@@ -93,7 +93,7 @@ class ServerMirror:
         answer.wait()
 
     def persistent(self) -> list[PersistentArray]:
-        """Return the mirrored arrays, which the survivors use if the left neighbour is lost."""
+        """Return the mirrored arrays, which the survivors use if the left neighbor is lost."""
         backup, whole = self.backup, [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
         return [
             PersistentArray(name, "mirror", array, whole if name == "params" else backup.owned, self.left)

@@ -1,4 +1,4 @@
-"""Calibration, during training, of the ranges to which a model quantises the inputs of its matrices.
+"""Calibration, during training, of the ranges to which a model quantizes the inputs of its matrices.
 
 In each step ranks take the maximum of their observed ranges. A maximum is exact in any order. So the ranges have the same bits on
 all ranks, and depend only on the batch, not on its division among ranks. With --robust a rank's ranges count only up to a

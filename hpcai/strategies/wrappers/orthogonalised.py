@@ -1,8 +1,8 @@
-"""Muon on ranks: each hidden matrix is orthogonalised by one rank, wherever its elements are updated.
+"""Muon on ranks: each hidden matrix is orthogonalized by one rank, wherever its elements are updated.
 
 Each rank keeps the momentum of the elements that it updates: of whole matrices, of tensor-parallel parts, or of shards (ZeRO).
 A matrix has an owner among the ranks of its pipeline stage. The other ranks send the owner their elements of Nesterov's
-momentum, and the owner broadcasts the orthogonalised matrix. So results are the same on any mesh, and copies get the same bits.
+momentum, and the owner broadcasts the orthogonalized matrix. So results are the same on any mesh, and copies get the same bits.
 
 Cost per step: one message for the elements that an owner lacks (none without shards), and a broadcast of each matrix.
 """

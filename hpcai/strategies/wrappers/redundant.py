@@ -1,4 +1,4 @@
-"""Copies of shards (parallel/zero.py): each rank also keeps its left neighbour's shard, in case that neighbour fails."""
+"""Copies of shards (parallel/zero.py): each rank also keeps its left neighbor's shard, in case that neighbor fails."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from hpcai.strategies.strategy import PersistentArray, Setup, State, Strategy, T
 
 @dataclass
 class Redundant(Wrapped):
-    """The state of `redundant`. backup: the copy of the left neighbour's shard; base: the innermost state."""
+    """The state of `redundant`. backup: the copy of the left neighbor's shard; base: the innermost state."""
 
     backup: Backup
     base: Sharded
 
 
 def redundant(inner: Strategy, whole: bool) -> Strategy:
-    """Return `inner` with a copy of the left neighbour's shard. whole: whether summed gradients are a flat array, not a shard."""
+    """Return `inner` with a copy of the left neighbor's shard. whole: whether summed gradients are a flat array, not a shard."""
 
     def init(inner_state: State, setup: Setup) -> Redundant:
         base = get_state(inner_state, Sharded)

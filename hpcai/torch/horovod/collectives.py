@@ -153,7 +153,7 @@ def _scale(tensors: Tensors, factor: float) -> None:
 
 
 def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
-    """Yield batches of neighbouring short tensors of one dtype, and each other tensor separately. The same on all ranks."""
+    """Yield batches of neighboring short tensors of one dtype, and each other tensor separately. The same on all ranks."""
     for (_, separate), neighbours in itertools.groupby(
         tensors, key=lambda x: (x.dtype, x.is_sparse or x.numel() >= LONG_MESSAGE_ELEMENTS)
     ):

@@ -167,7 +167,7 @@ class Negotiation:
         return error
 
     def _run(self, ready: list[PendingCall]) -> None:
-        """Run calls; neighbouring calls of one kind run together."""
+        """Run calls; neighboring calls of one kind run together."""
         for _, group in itertools.groupby(ready, key=lambda call: (call.kind.name, call.how)):
             batch, begun_ns = list(group), time.time_ns()
             try:

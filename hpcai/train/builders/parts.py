@@ -129,7 +129,7 @@ def build_optimizer(settings: OptimizerSettings, model: Model, xp: Any = np) -> 
 
 
 def require_matrices(model: Model) -> None:
-    """Raise UsageError if a whole model has nothing for --optimizer muon to orthogonalise."""
+    """Raise UsageError if a whole model has nothing for --optimizer muon to orthogonalize."""
     if not matrices.hidden(model, model):
         raise UsageError(
             f"--optimizer muon is for matrices between the first and the last layer, and model {model.name} has none; take adamw"
@@ -146,7 +146,7 @@ def build_reducers(
 ) -> list[BucketReducer]:
     """Return a reducer for each bucket; an empty list if gradients are summed uncompressed.
 
-    Arrays that every tensor-parallel rank holds whole are sent uncompressed. A codec would mix such an array with neighbouring
+    Arrays that every tensor-parallel rank holds whole are sent uncompressed. A codec would mix such an array with neighboring
     arrays that differ between those ranks, and the copies would drift apart.
     """
     if compression.codec in ("none", "reproducible"):

@@ -229,7 +229,7 @@ def _spread_over_targets(dataset: Dataset) -> Array:
     """Return (at most LOSS_CHECK_SAMPLES,) i64 indices of training samples, spread over the range of targets and sorted by
     target.
 
-    If a loss gives some targets less weight, these targets are probably neighbours in this order.
+    If a loss gives some targets less weight, these targets are probably neighbors in this order.
     """
     if dataset.context or not dataset.source().in_memory:
         return np.linspace(0, dataset.train_samples - 1, min(LOSS_CHECK_SAMPLES, dataset.train_samples)).astype(np.int64)

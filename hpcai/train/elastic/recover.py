@@ -5,7 +5,7 @@ seen the step decided knows that every rank has its sums of gradients. After a f
 which of two cases holds. Either some rank has seen the step decided: then all finish the step, each with its own sums of
 gradients. Or no rank has: then no parameter was changed, and all repeat the step.
 
-A lost shard of ZeRO is restored from the right neighbour's copy (parallel/zero.py). The compression residual of a lost rank
+A lost shard of ZeRO is restored from the right neighbor's copy (parallel/zero.py). The compression residual of a lost rank
 is lost. Sources: ULFM, the fault-tolerance chapter of the MPI Forum (revoke, shrink, agree; Bland et al., IJHPCA 27(3), 2013,
 doi:10.1177/1094342013488238).
 """

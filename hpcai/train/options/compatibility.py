@@ -76,7 +76,7 @@ _FOR_LORA: Requirements = {
     "weights": Allowed(bool, "MODEL", "LoRA adapts a trained model"),
     "model": because(_BUILTIN, "a checkpoint's adapters are merged into built-in models only"),
     "dtype": because(("f32", "f64"), "16 bits would round the adapters' small terms away when they are merged"),
-    "optimizer": because(other_than("muon"), "it would orthogonalise the factors, not their product"),
+    "optimizer": because(other_than("muon"), "it would orthogonalize the factors, not their product"),
     "prune": because(OFF, "the adapters' terms fill the zeros"),
     "quantize": because(OFF, "give hpcai.shrink --quantize the finished run"),
 }
@@ -108,7 +108,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
     # rehearsals
     ({"dry_run": ON}, {"find_lr": because(OFF, "--find-lr writes a file, and a dry run writes nothing"), **_NO_RECOVERY}),
     ({"find_lr": ON}, {"resume": because(("never", "auto"), "the search begins with fresh parameters"), **_NO_RECOVERY}),
-    # pruning and quantisation
+    # pruning and quantization
     ({"prune": "keep", "resume": "never"}, {"weights": Allowed(bool, "CHECKPOINT", "it keeps the zeros of a checkpoint")}),
     ({"prune": ON}, {"strategy": because("sync", "replicas must be equal after each step")}),
     ({"quantize": ON}, {"model": because(_BUILTIN, "hpcai.shrink converts only built-in models"), "dtype": ("f32", "f64")}),

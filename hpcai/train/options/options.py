@@ -29,6 +29,7 @@ from hpcai.train.options.readers import (
     class_weights,
     column_kinds,
     column_names,
+    integer,
     names,
     number,
     optional_text,
@@ -40,7 +41,6 @@ from hpcai.train.options.readers import (
     signal_names,
     text,
     textfile,
-    whole,
     widths,
 )
 
@@ -74,7 +74,7 @@ GROUPS = {
     "privacy": "train with differential privacy",
     "length": "how long a run trains",
     "parallelism": "how ranks divide the model and the batch",
-    "strategy": "how data-parallel replicas are synchronised",
+    "strategy": "how data-parallel replicas are synchronized",
     "compression": "how gradients are compressed between ranks",
     "output": "logs, metrics and plots",
     "checkpoints": "how a run is saved and resumed",
@@ -211,7 +211,9 @@ class Options:
         f"{', '.join(kinds(names_with_option('task')))}: whether the labels are classes or regression targets (default: "
         "classification if the labels are text or a few distinct integers)",
     )
-    hash_bits: int = _data(20, "tables with --model logistic or fm: hash numbers and categories into 2**N features", whole(1, 30))
+    hash_bits: int = _data(
+        20, "tables with --model logistic or fm: hash numbers and categories into 2**N features", integer(1, 30)
+    )
     tokenizer: str | None = _data(
         None,
         "text: train on tokens instead of bytes; a tokenizer.json, or a folder that has one and perhaps a "
@@ -240,7 +242,7 @@ class Options:
         value="SIZE",
     )
     skip_broken: bool = _data(False, "data-files, token-files: read all samples once at the start, and leave out the broken ones")
-    batch: int = _data(128, "global batch size: samples per step, summed over all ranks", whole(1))
+    batch: int = _data(128, "global batch size: samples per step, summed over all ranks", integer(min=1))
 
     # model
     model: str | None = _model(
@@ -267,13 +269,13 @@ class Options:
     temperature: float = _model(
         4.0,
         "with --teacher: softmax temperature, by which all scores are divided; higher values stress unlikely classes",
-        number(above=0, most=1000),
+        number(above=0, max=1000),
         value="T",
     )
     teacher_weight: float = _model(
         0.9,
         "with --teacher: weight of the teacher's term in the loss; the labels get the rest",
-        number(least=0, most=1),
+        number(min=0, max=1),
         value="WEIGHT",
     )
     hidden: tuple[int, ...] = _model(
@@ -282,28 +284,30 @@ class Options:
     channels: tuple[int, ...] = _model(
         (32, 64), f"{_models('channels')}: output channels of the convolutions or stages, as N,N,...", widths, value="N,..."
     )
-    blocks: int = _model(1, f"{_models('blocks')}: residual blocks in each stage", whole(1, 100))
+    blocks: int = _model(1, f"{_models('blocks')}: residual blocks in each stage", integer(1, 100))
     image_channels: Literal["last", "first"] | None = _model(
         None,
         f"{_models('image_channels')}, --augment: layout of an image: last is (height, width, channels), "
         "first is (channels, height, width) (default: last)",
     )
     activation: Literal["relu", "gelu"] = _model("relu", f"{_models('activation')}: activation function")
-    factors: int = _model(8, f"{_models('factors')}: number of latent factors for each feature", whole(1, 1 << 16))
-    layers: int = _model(4, f"{_models('layers')}: number of transformer blocks", whole(1, 1000))
-    width: int = _model(128, f"{_models('width')}: width of the residual stream", whole(1, 1 << 20))
-    heads: int = _model(4, f"{_models('heads')}: number of attention heads", whole(1, 1 << 20))
+    factors: int = _model(8, f"{_models('factors')}: number of latent factors for each feature", integer(1, 1 << 16))
+    layers: int = _model(4, f"{_models('layers')}: number of transformer blocks", integer(1, 1000))
+    width: int = _model(128, f"{_models('width')}: width of the residual stream", integer(1, 1 << 20))
+    heads: int = _model(4, f"{_models('heads')}: number of attention heads", integer(1, 1 << 20))
     kv_heads: int | None = _model(
-        None, f"{_models('kv_heads')}: number of key-value heads, which divides --heads (default: --heads)", whole(1, 1 << 20)
+        None, f"{_models('kv_heads')}: number of key-value heads, which divides --heads (default: --heads)", integer(1, 1 << 20)
     )
-    context: int = _model(128, f"{_models('context')}: context length, in tokens (bytes without --tokenizer)", whole(1, 1 << 20))
+    context: int = _model(
+        128, f"{_models('context')}: context length, in tokens (bytes without --tokenizer)", integer(1, 1 << 20)
+    )
     head_width: int | None = _model(
-        None, f"{_models('head_width')}: width of an attention head (default: --width / --heads)", whole(1, 1 << 20)
+        None, f"{_models('head_width')}: width of an attention head (default: --width / --heads)", integer(1, 1 << 20)
     )
     hidden_width: int | None = _model(
         None,
         f"{_models('hidden_width')}: width of the hidden layer (default: 4 x --width in each transformer block, else 128)",
-        whole(1, 1 << 24),
+        integer(1, 1 << 24),
     )
     norm: Literal["layer", "rms"] = _model("layer", f"{_models('norm')}: LayerNorm or RMSNorm")
     tied: bool = _model(False, f"{_models('tied')}: tie the output layer's weights to the token embedding")
@@ -318,12 +322,12 @@ class Options:
         value="JSON",
     )
     dropout: float = _model(
-        0.0, f"{_models('dropout')}: dropout rate after each residual branch", number(least=0, below=1), value="RATE"
+        0.0, f"{_models('dropout')}: dropout rate after each residual branch", number(min=0, below=1), value="RATE"
     )
     sample_bytes: int = _model(
-        0, "gpt, llama: generate this many tokens of text after training (bytes without --tokenizer)", whole(0, 1 << 30)
+        0, "gpt, llama: generate this many tokens of text after training (bytes without --tokenizer)", integer(0, 1 << 30)
     )
-    loss_reduction: Literal["mean", "sum"] = _model("mean", "minimise the mean or the sum of the losses in a global batch")
+    loss_reduction: Literal["mean", "sum"] = _model("mean", "minimize the mean or the sum of the losses in a global batch")
     class_weights: str | tuple[float, ...] | tuple[tuple[str, float], ...] | None = _model(
         None,
         "weights of the classes in the loss; balanced gives a class samples / (classes * samples of the class), NAME=W names "
@@ -331,18 +335,18 @@ class Options:
         class_weights,
         value="WEIGHTS",
     )
-    seed: int = _model(0, "seed of the initial parameters and of the order of samples", whole(0, 2**64 - 1))
+    seed: int = _model(0, "seed of the initial parameters and of the order of samples", integer(0, 2**64 - 1))
 
     # lora
     lora_rank: int | None = _lora(
         None,
         "LoRA: freeze the parameters of --weights, and train a term of this rank for each linear layer; 8 is usual",
-        whole(1, 1 << 16),
+        integer(1, 1 << 16),
     )
     lora_alpha: float | None = _lora(
         None,
         "the trained term is scaled by ALPHA / --lora-rank (default: 2 x --lora-rank)",
-        number(above=0, most=MAX_F32),
+        number(above=0, max=MAX_F32),
         value="ALPHA",
     )
     lora_targets: tuple[str, ...] = _lora(
@@ -357,14 +361,14 @@ class Options:
     lr: float | None = _optimizer(
         None,
         f"learning rate (default: {defaults(OPTIMIZERS, 'lr')}; your own optimizer {OWN_LR})",
-        number(above=0, most=MAX_F32),
+        number(above=0, max=MAX_F32),
         value="RATE",
     )
     momentum: float | None = _optimizer(
-        None, f"momentum (default: {defaults(OPTIMIZERS, 'momentum')})", number(least=0, below=1), value="FACTOR"
+        None, f"momentum (default: {defaults(OPTIMIZERS, 'momentum')})", number(min=0, below=1), value="FACTOR"
     )
     weight_decay: float | None = _optimizer(
-        None, f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})", number(least=0, most=MAX_F32), value="FACTOR"
+        None, f"weight decay (default: {defaults(OPTIMIZERS, 'weight_decay')})", number(min=0, max=MAX_F32), value="FACTOR"
     )
     find_lr: bool = _optimizer(
         False,
@@ -373,9 +377,11 @@ class Options:
     )
     lr_schedule: Literal["constant", "cosine", "step"] = _optimizer("constant", "learning-rate schedule")
     lr_warmup_steps: int = _optimizer(0, "steps over which the learning rate rises linearly at the start")
-    lr_decay_steps: int = _optimizer(1000, "with --lr-schedule step: multiply the learning rate by 0.1 every N steps", whole(1))
+    lr_decay_steps: int = _optimizer(
+        1000, "with --lr-schedule step: multiply the learning rate by 0.1 every N steps", integer(min=1)
+    )
     clip_norm: float = _optimizer(
-        0.0, "clip the gradient to this global norm (0: no clipping)", number(least=0, most=MAX_F32), value="NORM"
+        0.0, "clip the gradient to this global norm (0: no clipping)", number(min=0, max=MAX_F32), value="NORM"
     )
 
     # pruning
@@ -394,11 +400,11 @@ class Options:
     prune_end: int | None = _pruning(
         None,
         "step at which the full sparsity is reached (default: halfway between --prune-begin and the end of the run)",
-        whole(0),
+        integer(min=0),
         value="STEP",
     )
     prune_every: int | None = _pruning(
-        None, "prune every N steps (default: a twentieth of the steps from --prune-begin to --prune-end)", whole(1)
+        None, "prune every N steps (default: a twentieth of the steps from --prune-begin to --prune-end)", integer(min=1)
     )
     prune_ranking: Literal["global", "layer"] = _pruning(
         "global", "rank the weights of all arrays together (global), or within each array (layer)"
@@ -407,10 +413,10 @@ class Options:
         (), "arrays to prune, as A,B,...; * is a wildcard (default: all matrices except embeddings)", names, value="ARRAY,..."
     )
 
-    # quantisation
+    # quantization
     quantize: Literal["int8", "int4", "int4:32", "int4:128"] | None = _quantisation(
         None,
-        "quantisation-aware training for a later hpcai.shrink --quantize: int8 rounds weights and activations to 8 bits; int4 "
+        "quantization-aware training for a later hpcai.shrink --quantize: int8 rounds weights and activations to 8 bits; int4 "
         "rounds weights to 4 bits, with one scale for 64 weights (int4:32 and int4:128: for 32 or 128)",
     )
 
@@ -424,13 +430,13 @@ class Options:
     )
 
     # length
-    epochs: int | None = _length(None, "passes over the training data (default: 20, unless --steps is given)", whole(1))
-    steps: int | None = _length(None, "stop after this many steps", whole(1))
+    epochs: int | None = _length(None, "passes over the training data (default: 20, unless --steps is given)", integer(min=1))
+    steps: int | None = _length(None, "stop after this many steps", integer(min=1))
     patience: int | None = _length(
         None,
         "early stopping: end the run after this many epochs in which the metric of --keep-best has not improved (default "
         "metric: validation_loss, or test_loss without --validation)",
-        whole(1),
+        integer(min=1),
     )
 
     # parallelism
@@ -442,13 +448,13 @@ class Options:
         value="dp=N,tp=N,pp=N",
     )
     micro_batches: int = _parallelism(
-        1, "split a rank's batch into this many micro-batches, for pipelining or gradient accumulation", whole(1, 4096)
+        1, "split a rank's batch into this many micro-batches, for pipelining or gradient accumulation", integer(1, 4096)
     )
     pipeline_schedule: Literal["gpipe", "1f1b", "interleaved", "zb-h1"] = _parallelism(
         "1f1b", "order in which pipeline stages compute micro-batches"
     )
     pipeline_chunks: int | None = _parallelism(
-        None, "with --pipeline-schedule interleaved: pipeline stages on each rank (default: 2)", whole(1, 10_000)
+        None, "with --pipeline-schedule interleaved: pipeline stages on each rank (default: 2)", integer(1, 10_000)
     )
     balance: Literal["equal", "auto"] = _parallelism(
         "equal", "divide a batch among data-parallel ranks equally, or by their measured speeds (auto)"
@@ -456,7 +462,7 @@ class Options:
     zero: int = _parallelism(
         0,
         "ZeRO stage, which shards among data-parallel ranks: 1 the optimizer state, 2 also gradients, 3 also parameters",
-        whole(0, 3),
+        integer(0, 3),
         value="STAGE",
     )
     recompute: bool = _parallelism(
@@ -484,7 +490,7 @@ class Options:
         None,
         "reduce gradients in buckets of about this many bytes (default: 1 to 25 MiB between nodes, by their number and the tuned "
         "network; 25 MiB where nothing can overlap)",
-        whole(1),
+        integer(min=1),
         value="BYTES",
     )
     allreduce_algorithm: str = _parallelism(
@@ -497,13 +503,13 @@ class Options:
 
     # strategy
     strategy: str = _strategy(
-        "sync", f"when and how data-parallel ranks synchronise: {', '.join(strategies.CHOICES)}", value="NAME"
+        "sync", f"when and how data-parallel ranks synchronize: {', '.join(strategies.CHOICES)}", value="NAME"
     )
     strategy_warmup_steps: int = _strategy(
         0, "local, diloco, gossip: synchronous steps at the start, before the replicas diverge"
     )
     fragments: int = _strategy(
-        1, "local, diloco: send the parameters in this many fragments, spread over a round", whole(1, 1 << 16)
+        1, "local, diloco: send the parameters in this many fragments, spread over a round", integer(1, 1 << 16)
     )
     delay: int = _strategy(
         0, "local, diloco: steps that replicas make while a fragment is in flight, before its result is applied"
@@ -512,34 +518,34 @@ class Options:
         None,
         "with --delay: weight of a replica's own parameters when a delayed result is applied "
         f"(default: {defaults(strategies.STRATEGIES, 'alpha')})",
-        number(least=0, below=1),
+        number(min=0, below=1),
         value="WEIGHT",
     )
     outer_lr: float | None = _strategy(
         None,
         f"diloco: learning rate of the outer optimizer (default: {_DILOCO['outer_lr']})",
-        number(above=0, most=MAX_F32),
+        number(above=0, max=MAX_F32),
         value="RATE",
     )
     outer_momentum: float | None = _strategy(
         None,
         f"diloco: Nesterov momentum of the outer optimizer (default: {_DILOCO['outer_momentum']})",
-        number(least=0, below=1),
+        number(min=0, below=1),
         value="FACTOR",
     )
     global_every: int = _strategy(0, "gossip: average all replicas every N steps (0: never)")
     gossip_rate: float | None = _strategy(
         None,
-        "gossip with --compress: fraction of the distance to its neighbours that a replica moves in a step (default: 1; 2R for "
+        "gossip with --compress: fraction of the distance to its neighbors that a replica moves in a step (default: 1; 2R for "
         "topk:R; R/2 for randomk:R)",
-        number(above=0, most=1),
+        number(above=0, max=1),
         value="FRACTION",
     )
     pulls: Literal["exact", "bf16"] = _strategy(
         "exact", "ps:async, ps:ssp: send parameters to workers on other nodes unchanged (exact), or rounded to 16 bits (bf16)"
     )
     servers: int = _strategy(
-        1, "ps: number of parameter servers, which are the highest ranks; the other ranks compute gradients", whole(1)
+        1, "ps: number of parameter servers, which are the highest ranks; the other ranks compute gradients", integer(min=1)
     )
 
     # compression
@@ -564,7 +570,7 @@ class Options:
         False, "drop the compression residual instead of adding it to the next step's gradient"
     )
     fixed_micro_batch: int = _compression(
-        8, "with --compress reproducible: samples that are computed together, whatever the number of ranks", whole(1)
+        8, "with --compress reproducible: samples that are computed together, whatever the number of ranks", integer(min=1)
     )
 
     # output
@@ -587,7 +593,7 @@ class Options:
     )
     tensorboard: bool = _output(False, "write TensorBoard event files into the run's folder (needs tensorboardX)")
     carbon_intensity: float | None = _output(
-        None, "grams of CO2 per kWh of your electricity, to add emissions to the summary's energy", number(least=0), value="GRAMS"
+        None, "grams of CO2 per kWh of your electricity, to add emissions to the summary's energy", number(min=0), value="GRAMS"
     )
     plot: bool = _output(False, "plot the loss to loss.png in the run's folder (needs matplotlib)")
     trace_file: str | None = _output(
@@ -613,7 +619,7 @@ class Options:
     keep_best: Literal["validation_loss", "validation_accuracy", "test_loss", "test_accuracy", "loss"] | None = _checkpoints(
         None, "also keep the checkpoint of the epoch with the best value of this metric", value="METRIC"
     )
-    keep_checkpoints: int = _checkpoints(2, "how many of the newest checkpoints to keep", whole(1))
+    keep_checkpoints: int = _checkpoints(2, "how many of the newest checkpoints to keep", integer(min=1))
     signals: tuple[str, ...] = _checkpoints(
         ("USR1", "TERM"),
         "signals on which all ranks write a checkpoint and exit with code 85",
@@ -634,20 +640,20 @@ class Options:
         None,
         "copies of each optimizer shard (--zero, --strategy ps) on other ranks, so that a failure loses no shard (default: 1 "
         "with --elastic, else 0)",
-        whole(0, 1),
+        integer(0, 1),
     )
     stall_timeout: float | None = _failures(
         None,
         "seconds that ranks wait for a missing rank before they report what that rank is doing and end the job (default: 300)",
-        number(above=0, most=environment.MAX_TIMEOUT_S, what="seconds"),
+        number(above=0, max=environment.MAX_TIMEOUT_S, what="seconds"),
         value="SECONDS",
     )
     guard: bool = _failures(
         False,
-        "find ranks that compute, store or send wrong bits: replay some steps on a neighbour rank, and compare gradients, "
+        "find ranks that compute, store or send wrong bits: replay some steps on a neighbor rank, and compare gradients, "
         "payloads, parameters and optimizer state",
     )
-    guard_every: int = _failures(500, "with --guard: check every N-th step, and the step before each checkpoint", whole(1))
+    guard_every: int = _failures(500, "with --guard: check every N-th step, and the step before each checkpoint", integer(min=1))
     guard_action: Literal["stop", "drop"] = _failures(
         "stop",
         "with --guard: after a fault, end with exit code 85 and name the rank's host (stop), or go on without the rank's share "
@@ -661,7 +667,7 @@ class Options:
     robust_momentum: float = _failures(
         0.0,
         "with --robust: each rank contributes a running mean of its gradients, with this weight of the past",
-        number(least=0, below=1),
+        number(min=0, below=1),
         value="FACTOR",
     )
 

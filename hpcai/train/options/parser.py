@@ -115,7 +115,7 @@ def _reader_by_type(hint: Any) -> Reader:
     words = [word for member in kinds if typing.get_origin(member) is Literal for word in typing.get_args(member)]
     if words:
         return readers.choice(*words)
-    by_type = {bool: readers.boolean, int: readers.whole(), float: readers.number(), str: readers.text}
+    by_type = {bool: readers.boolean, int: readers.integer(), float: readers.number(), str: readers.text}
     return next(reader for python_type, reader in by_type.items() if python_type in kinds)
 
 

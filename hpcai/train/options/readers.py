@@ -14,7 +14,7 @@ from typing import Any
 
 from hpcai.checkpoint.privacy import MAX_NOISE_MULTIPLIER, MIN_NOISE_MULTIPLIER
 from hpcai.core import arguments
-from hpcai.core.arguments import Reader, number, whole, with_description
+from hpcai.core.arguments import Reader, integer, number, with_description
 from hpcai.core.text import did_you_mean
 from hpcai.data import augment
 from hpcai.data.options import KINDS
@@ -94,7 +94,7 @@ def textfile(value: Any) -> str:
 def address(value: Any) -> str:
     """a port from 0 to 65535, or HOST:PORT"""
     host, _, port = str(value).rpartition(":")
-    return f"{text(host or '127.0.0.1')}:{whole(0, 65535)(port)}"
+    return f"{text(host or '127.0.0.1')}:{integer(0, 65535)(port)}"
 
 
 def resume_source(value: Any) -> str:
@@ -106,8 +106,8 @@ def fraction_or_pattern(value: Any) -> float | str:
     """a number above 0 below 1, or a pattern N:M such as 2:4"""
     if not isinstance(value, str) or ":" not in value:
         return float(number(above=0, below=1)(value))
-    group = whole(2, 64)(value.partition(":")[2])
-    return f"{whole(1, group - 1)(value.partition(':')[0])}:{group}"
+    group = integer(2, 64)(value.partition(":")[2])
+    return f"{integer(1, group - 1)(value.partition(':')[0])}:{group}"
 
 
 def prune_target(value: Any) -> float | str:
@@ -116,8 +116,8 @@ def prune_target(value: Any) -> float | str:
 
 
 def widths(value: Any) -> tuple[int, ...]:
-    """whole numbers above 0, such as 1024,1024"""
-    return tuple(whole(1, 1 << 24)(part) for part in _parts(value) if part != "")
+    """integers above 0, such as 1024,1024"""
+    return tuple(integer(1, 1 << 24)(part) for part in _parts(value) if part != "")
 
 
 def names(value: Any) -> tuple[str, ...]:
@@ -195,14 +195,14 @@ def class_weights(value: Any) -> str | tuple[float, ...] | tuple[tuple[str, floa
     return tuple(zip(labels, weights, strict=True))
 
 
-_weight = number(least=0, most=MAX_F32)
+_weight = number(min=0, max=MAX_F32)
 
 
 _PRIVACY = {
-    "epsilon": number(least=0.01, most=100),
-    "noise_multiplier": number(least=MIN_NOISE_MULTIPLIER, most=MAX_NOISE_MULTIPLIER),
-    "delta": number(least=1e-12, below=1),
-    "clip": number(least=1e-6, most=1e6),
+    "epsilon": number(min=0.01, max=100),
+    "noise_multiplier": number(min=MIN_NOISE_MULTIPLIER, max=MAX_NOISE_MULTIPLIER),
+    "delta": number(min=1e-12, below=1),
+    "clip": number(min=1e-6, max=1e6),
 }
 
 

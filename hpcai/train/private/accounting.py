@@ -1,6 +1,6 @@
 """Epsilon of DP-SGD steps, and the noise that a budget needs, by the package dp-accounting.
 
-Neighbouring data sets differ by one sample that is added or removed. Source: Doroshenko et al., arXiv:2207.04380.
+Neighboring data sets differ by one sample that is added or removed. Source: Doroshenko et al., arXiv:2207.04380.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ def announce(training: Training, has_weights: bool) -> None:
     training.reporter.say(
         f"hpcai: private: noise multiplier {current['noise_multiplier']:g} gives each of {dataset.train_samples:,} {unit} "
         f"epsilon {epsilon:g} at delta {book['delta']:g}. Not protected: {public}"
-        f"{', and the data from which --weights learnt' if has_weights else ''}"
+        f"{', and the data from which --weights learned' if has_weights else ''}"
     )
     if last < training.total:
         training.reporter.advise(f"private: steps that were lost count too, so the budget ends the run after step {last:,}")

@@ -1,4 +1,4 @@
-"""The data of private training: nothing but their number and shape is learnt from the training samples.
+"""The data of private training: nothing but their number and shape is learned from the training samples.
 
 A plain run learns classes, scales and the task from the training samples, and stores them with a digest in its checkpoints. A
 private run learns them from the test samples, which are public, and stores no digest.
@@ -66,7 +66,7 @@ def _with_separate_windows(dataset: Dataset, content: Array, tokens: text.Tokens
         window[:] = _first_tokens(span, tokens, len(window))
     note = (
         f"--private: a window is the first {dataset.context + 1:,} tokens of {2 * stride:,} bytes, and one begins every "
-        f"{stride:,} bytes; where tokens are shorter than in the test part, some lie between windows and are not learnt"
+        f"{stride:,} bytes; where tokens are shorter than in the test part, some lie between windows and are not learned"
     )
     return dataset._replace(x_train=windows, notes=(*dataset.notes, note))
 

@@ -26,7 +26,7 @@ def secret_bytes(count: int) -> bytes:
 
 
 def secret_number() -> int:
-    """Return a whole number of 128 bits."""
+    """Return an integer of 128 bits."""
     return int.from_bytes(secret_bytes(16))
 
 

@@ -64,7 +64,7 @@ def values(channel):
     for call, message in (
         (lambda: channel.receive(), "expected reset or send before receive"),
         (lambda: channel.reset(99), "expected a group of this rank"),
-        (lambda: channel.reset(group, -1), "seed: expected a whole number"),
+        (lambda: channel.reset(group, -1), "seed: expected an integer"),
         (lambda: channel.send(group, FORCE), "expected a dict with the actions"),
         (lambda: channel.send(group, {"f": FORCE.T, "order": [0]}), r"expected the action 'f' of float32 \(6, 4\)"),
         (lambda: channel.send(group, {"f": FORCE, "order": [0.5]}), "expected the action 'order' of int32"),

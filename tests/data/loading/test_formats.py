@@ -641,7 +641,7 @@ def test_an_npy_file_that_is_no_wanted_column_is_not_read(tmp_path):
 @pytest.mark.parametrize(
     "name, content, words",
     [
-        ("a.npy", npy(np.zeros(9)), r"expected one row of whole numbers as tokens, got float64 of shape \(9,\)"),
+        ("a.npy", npy(np.zeros(9)), r"expected one row of integers as tokens, got float64 of shape \(9,\)"),
         ("a.npy", npy(np.zeros((9, 2), np.uint8)), r"got uint8 of shape \(9, 2\)"),
         ("a.bin", bytes(19), "expected 20 bytes for 10 tokens of uint16, got 19"),
         (

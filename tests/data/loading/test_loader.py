@@ -109,7 +109,7 @@ def test_a_computed_permutation_has_each_sample_once(monkeypatch, n):
     permuted = order.permutation(n, 3, 0)(np.arange(n))
     assert sorted(permuted) == [*range(n)]
     if n > 1000:
-        counts = np.histogram2d(permuted[:-1], permuted[1:], 10)[0]  # neighbours are independent
+        counts = np.histogram2d(permuted[:-1], permuted[1:], 10)[0]  # neighbors are independent
         assert ((counts - counts.mean()) ** 2 / counts.mean()).sum() < 150
         assert abs(np.corrcoef(np.arange(n), permuted)[0, 1]) < 0.04
 
@@ -171,15 +171,15 @@ def test_a_failed_batch_is_tried_again_and_not_lost(source):
 @pytest.mark.parametrize(
     "options, message",
     [
-        ({"batch": 0}, "batch: expected a whole number from 1"),
-        ({"batch": 2.5}, "batch: expected a whole number"),
+        ({"batch": 0}, "batch: expected an integer from 1"),
+        ({"batch": 2.5}, "batch: expected an integer"),
         ({"source": 3}, "source: expected a folder"),
         ({"source": []}, "source: expected a folder"),
         ({"columns": ["idd"]}, r"has no column 'idd' \(is id meant\?\)"),
         ({"columns": []}, "columns: expected a list of names"),
         ({"memory": "lots"}, "memory: expected at least"),
         ({"memory": 2}, "memory: expected at least"),
-        ({"shuffle": "yes"}, "shuffle: expected a whole number"),
+        ({"shuffle": "yes"}, "shuffle: expected an integer"),
         ({"split": "holdout"}, "split: expected None or 'train'"),
         ({"transform": "flip"}, "transform: expected a Transform"),
         ({"workers": -1}, "workers: expected"),

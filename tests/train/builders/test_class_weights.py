@@ -213,7 +213,7 @@ def test_data_without_classes_are_refused(tmp_path):
 
 def test_samples_whose_targets_cannot_be_counted_are_refused(tmp_path):
     train, test = mine.rows()
-    with pytest.raises(DataError, match="the label 7; expected whole numbers from 0 to below the 3 classes"):
+    with pytest.raises(DataError, match="the label 7; expected integers from 0 to below the 3 classes"):
         trained(tmp_path, data=(mine.Rows(train.x, np.where(train.y == 2, 7, 0)), test), class_weights="balanced")
 
 

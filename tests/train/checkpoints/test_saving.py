@@ -14,7 +14,7 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.remote import RemoteStore
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.comm import patience, threads
-from hpcai.errors import CheckpointError, Leave
+from hpcai.errors import CheckpointError, Preempted
 from hpcai.run import saving, signals
 from hpcai.run.run import Run
 from hpcai.train import loop
@@ -286,7 +286,7 @@ def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_pat
     monkeypatch.setattr(Run, "process_votes", late)
 
     def program(comm):
-        with pytest.raises(Leave, match="left after step 4 without a checkpoint of it") as left:
+        with pytest.raises(Preempted, match="left after step 4 without a checkpoint of it") as left:
             fit(chosen, comm)
         return left.value.exit_code
 
@@ -305,7 +305,7 @@ def test_a_signal_during_the_start_ends_the_run_after_a_step(tmp_path, monkeypat
 
     monkeypatch.setattr(loop.resolve, "prepare", prepare)
     for step in (1, 2):
-        with pytest.raises(Leave, match=f"left after step {step} with a checkpoint") as left:
+        with pytest.raises(Preempted, match=f"left after step {step} with a checkpoint") as left:
             fit(options(tmp_path, *SMALL, "--steps", "9", "--resume", "auto"), threads.alone())
         assert left.value.exit_code == 85
     assert signal.getsignal(number) == before

@@ -116,7 +116,7 @@ def test_spare_ranks_end_with_the_others(tmp_path):
         (["--elastic", "shrink", "--spare-ranks", "2"], "--spare-ranks 2 of 2 ranks: 2 at least must train"),
         (["--elastic", "shrink", "--spare-ranks", "1"], "can copy the state of another; start 1 more"),
         (["--spare-ranks", "1"], "--spare-ranks 1 needs --elastic shrink or grow"),
-        (["--elastic", "shrink", "--spare-ranks", "-1"], "--spare-ranks: expected a whole number from 0, got '-1'"),
+        (["--elastic", "shrink", "--spare-ranks", "-1"], "--spare-ranks: expected an integer from 0, got '-1'"),
     ],
 )
 def test_invalid_spare_ranks_are_refused(tmp_path, flags, words):

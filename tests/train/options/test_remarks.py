@@ -366,7 +366,7 @@ def test_unused_patterns_are_named():
 
 
 def test_steps_that_f16_skips_are_counted(tmp_path, capsys):
-    x = np.random.default_rng(0).normal(size=(40, 2, 1)) * 1e4  # only flat rows would be standardised
+    x = np.random.default_rng(0).normal(size=(40, 2, 1)) * 1e4  # only flat rows would be standardized
     chosen = {"steps": 3, "dtype": "f16", "hidden": (8,), "run_dir": tmp_path}
     threads.run(1, lambda comm: hpcai.fit("mlp", (x, x[:, 0, 0] > 0), comm, **chosen))
     assert "3 of 3 steps changed no parameter: with --dtype f16 a gradient overflowed" in capsys.readouterr().err

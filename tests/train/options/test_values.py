@@ -75,7 +75,7 @@ NO_NUMBER = [
 
 @pytest.mark.parametrize("name", of_type(int))
 def test_whole_numbers(name):
-    expected = f"--{name.replace('_', '-')}: expected a whole number from "
+    expected = f"--{name.replace('_', '-')}: expected an integer from "
     for value in [*NO_NUMBER, "1.0", "1e3", "-1", "010", "+1", "1" * 5000, "true", "null", "[1]"]:
         assert expected in refused_value(name, value)
     assert expected in refused(flag(name, "1_000"))
@@ -121,7 +121,7 @@ def test_texts_must_not_be_empty(name):
 @pytest.mark.parametrize("name", ["hidden", "channels"])
 def test_widths(name):
     for value in ("0", "-1", "1.5", "nan", "1_0", "\uff18", "8,x", "9" * 30, ",".join(["1"] * 2000), "1;2"):
-        assert "expected whole numbers above 0" in refused_value(name, value)
+        assert "expected integers above 0" in refused_value(name, value)
 
 
 def test_choices_are_words():
@@ -160,7 +160,7 @@ def test_an_empty_variable_is_named(monkeypatch):
 
 def test_errors_name_the_variable_and_flags_override_variables(monkeypatch):
     monkeypatch.setenv("HPCAI_BATCH", "many")
-    assert "$HPCAI_BATCH: expected a whole number from 1, got 'many'" in refused([])
+    assert "$HPCAI_BATCH: expected an integer from 1, got 'many'" in refused([])
     monkeypatch.setenv("HPCAI_BATCH", "7")
     monkeypatch.setenv("HPCAI_TIED", "0")
     monkeypatch.setenv("HPCAI_PLOT", "yes")

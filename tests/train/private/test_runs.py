@@ -13,7 +13,7 @@ import pytest
 
 import hpcai
 from hpcai.checkpoint import finding
-from hpcai.errors import CheckpointError, DataError, Leave, UsageError
+from hpcai.errors import CheckpointError, DataError, Preempted, UsageError
 from hpcai.nn import clipping
 from hpcai.train.options import parser, privacy
 from hpcai.train.options.options import Options
@@ -186,7 +186,7 @@ def test_a_killed_process_has_listed_every_step_that_it_showed(tmp_path):
 
 def test_a_run_that_leaves_after_a_signal_loses_no_step(tmp_path):
     values = SMALL | {"private": NOISE, "run_dir": tmp_path}
-    with pytest.raises(Leave):
+    with pytest.raises(Preempted):
         hpcai.fit(**values, after_step=lambda step: step["step"] == 1 and signal.raise_signal(signal.SIGUSR1))
     assert listed(tmp_path) == [finding.newest(str(tmp_path)).step] != [4]
     assert fit(tmp_path, private=NOISE, resume="auto").summary["privacy"]["steps"] == 12

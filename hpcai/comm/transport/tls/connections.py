@@ -256,7 +256,7 @@ class Outgoing(TlsConnection):
 
 
 class Incoming(TlsConnection):
-    """A connection that another process has dialled. `peer` is empty until that process has proved its name.
+    """A connection that another process has dialed. `peer` is empty until that process has proved its name.
 
     unsent: the answers that this connection has begun to write. carries: whether its end may have cost a message.
     """

@@ -148,7 +148,7 @@ class TokenFiles(Npy):
             raise UsageError(f"{file.path}: expected the number of tokens in a sample, as in context=1024")
         shape, dtype, offset, _ = self.header(file) if file.name.lower().endswith(".npy") else self._plain_header(file)
         if len(shape) != 1 or dtype.kind not in "ui":
-            raise DataError(f"{file.path}: expected one row of whole numbers as tokens, got {dtype} of shape {shape}")
+            raise DataError(f"{file.path}: expected one row of integers as tokens, got {dtype} of shape {shape}")
         column = FileColumn(TOKENS, "numbers", dtype.newbyteorder("="), (context + 1,))
         rows = even_blocks(max(shape[0] - 1, 0) // context, column.width)
         return FileShard(shard.files, (column,), rows, [count * column.width for count in rows], (dtype, offset))

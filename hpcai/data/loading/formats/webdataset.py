@@ -1,4 +1,4 @@
-"""WebDataset: tar files in which neighbours such as 17.jpg and 17.cls are one sample. Each extension is a column."""
+"""WebDataset: tar files in which neighbors such as 17.jpg and 17.cls are one sample. Each extension is a column."""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ def marked(nbytes):
 
 
 def calls(comm):
-    """Make every kind of call, with bytes that a capture would recognise, and check the results."""
+    """Make every kind of call, with bytes that a capture would recognize, and check the results."""
     right, left = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
     for n in (1, 1000, 700_001):
         for algorithm in ("auto", "ring", "halving_doubling", "hierarchical"):
