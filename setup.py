@@ -50,7 +50,8 @@ class BuildNative(BuildCMake):
         if required not in (None, "required"):
             sys.exit(f"hpcai: HPCAI_KERNELS is required or not set, got {required!r}")
         package = Path("." if self.editable_mode else self.get_finalized_command("build_py").build_lib, "hpcai")
-        note, output = package / "build_error.txt", [""]
+        note = package / "build_error.txt"
+        output = [""]
         note.unlink(missing_ok=True)
         try:
             with recorded(output):

@@ -129,7 +129,8 @@ def measure(comm: Communicator, arguments: Any, names: list[str], size: int, tor
     """Measure all candidates at one size and return a record for each."""
     n = max(1, size // DTYPES[arguments.dtype].itemsize)
     sides: dict[str, Callable[[], Any]] = {}
-    wrong, reduced = {}, dict[str, Array]()
+    wrong = {}
+    reduced = dict[str, Array]()
     for name in names:
         kind, _, other = name.partition(":")
         dtype = DTYPES[other or arguments.dtype]
@@ -139,7 +140,8 @@ def measure(comm: Communicator, arguments: Any, names: list[str], size: int, tor
         x[:] = 0  # sums of zeros stay zeros, however often they are repeated
         sides[name], reduced[name] = call, x
         if name == "symmetric" and (floor := roofline(comm, x, arguments.op)) is not None:
-            sides["roofline"], wrong["roofline"] = floor, 0
+            sides["roofline"] = floor
+            wrong["roofline"] = 0
     arrays = {name: np.zeros(n, x.dtype) for name, x in reduced.items()} if arguments.rewrite else {}
     prepare: dict[str, Callable[[], Any]] | None = {
         name: partial(np.copyto, reduced[name], arrays[name]) for name in arrays

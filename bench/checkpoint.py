@@ -61,10 +61,13 @@ def measure(arguments: argparse.Namespace, comm: Communicator, folder: str) -> t
     replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
     store = storage.open_store(Path(folder).absolute() if "://" not in folder else folder)
     saver = Saver(comm, store, 2, replica.votes)
-    count, copies, processor = [0], list[float](), list[float]()
+    count = [0]
+    copies = list[float]()
+    processor = list[float]()
 
     def block(checkpoints: bool) -> None:
-        others, started = process_time() - thread_time(), perf_counter()
+        others = process_time() - thread_time()
+        started = perf_counter()
         if checkpoints:
             begin = perf_counter()
             saver.save(ReplicaState(OptionsRecord(options), replica, Progress(count[0])), count[0])

@@ -53,7 +53,8 @@ def main() -> None:
 
 def row(codec: Codec, x: Any, rounds: int) -> list[str]:
     """Return the cells of a row: ratio, error, and each operation's share of a copy's bandwidth with its time."""
-    memory, acc = np.zeros_like(x), np.zeros_like(x)
+    memory = np.zeros_like(x)
+    acc = np.zeros_like(x)
     cuts = combine.gather_parts(x.size, codec.cut)
     payloads = [codec.encode(x[cut], codec.init(x))[0] for cut in cuts]
     decoded = np.concatenate([codec.decode(payload, cut.stop - cut.start) for payload, cut in zip(payloads, cuts, strict=True)])
@@ -87,9 +88,11 @@ def row(codec: Codec, x: Any, rounds: int) -> list[str]:
 def beside_copy(x: Any, call: Callable[[], Any], nbytes: int, rounds: int) -> tuple[float, float]:
     """Return the bandwidth of `call` relative to a copy of x, and its seconds; both are medians over turns."""
     y = np.empty_like(x)
-    shares, times = [], []
+    shares = []
+    times = []
     for turn in range(rounds + 2):
-        copying, calling = timed(lambda: np.copyto(y, x)), timed(call)
+        copying = timed(lambda: np.copyto(y, x))
+        calling = timed(call)
         if turn >= 2:
             shares.append(nbytes / calling / (2 * x.nbytes / copying))
             times.append(calling)

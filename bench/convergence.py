@@ -47,7 +47,8 @@ def run(out: Path, minutes: float) -> None:
     from hpcai.train.loop import fit
     from hpcai.train.options.parser import parse
 
-    comm, begin = hpcai.init(), perf_counter()
+    comm = hpcai.init()
+    begin = perf_counter()
     done = comm.on_root(lambda: [key(record) for record in read(out)])
     for cell in cells():
         if list(cell) in done:
@@ -91,7 +92,8 @@ def report(records: list[dict[str, Any]]) -> None:
             for feedback in (True, False):
                 here = accuracy(records, model, choice, feedback)
                 if here and plain:
-                    mean, spread = statistics.mean(here), statistics.pstdev(here)
+                    mean = statistics.mean(here)
+                    spread = statistics.pstdev(here)
                     cells += [f"{mean:.2f} ± {spread:.2f}", f"{mean - statistics.mean(plain):+.2f}"]
             print(f"| {choice} | {' | '.join(cells)} |")
 

@@ -25,20 +25,26 @@ import numpy as np
 import hpcai
 from hpcai import coupling
 
-ROOT, BIN = Path(__file__).parents[1], Path(sys.executable).parent
-MEGABYTE_ROWS, STEPS, ROUNDS = 512, 100, 31
+ROOT = Path(__file__).parents[1]
+BIN = Path(sys.executable).parent
+MEGABYTE_ROWS = 512
+STEPS = 100
+ROUNDS = 31
 ITERATION = "an iteration has ended"
 
 
 def step_learner() -> None:
     """Print the microseconds of a step beyond the solver's own work."""
     channel = coupling.Channel(hpcai.init(program="learner"))
-    world, received, action = channel.MPI.COMM_WORLD, np.zeros(channel.observations["u"].shape).ravel(), np.zeros(2)
+    world = channel.MPI.COMM_WORLD
+    received = np.zeros(channel.observations["u"].shape).ravel()
+    action = np.zeros(2)
     channel.reset(0)
     channel.receive()
 
     def by_channel(reads: bool) -> float:
-        began, own = perf_counter(), 0.0
+        began = perf_counter()
+        own = 0.0
         for action[0] in range(STEPS):
             channel.send(0, {"action": action})
             report = channel.receive(0)
@@ -97,7 +103,8 @@ def busy_learner() -> None:
     shares: dict[str, list[float]] = {name: [] for name in sides}
     for _ in range(5):
         for name, side in sides.items():
-            began, busy = perf_counter(), 0.0
+            began = perf_counter()
+            busy = 0.0
             while perf_counter() - began < 0.5:
                 busy += side()
             shares[name].append(busy / (perf_counter() - began))

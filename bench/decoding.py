@@ -37,7 +37,10 @@ from hpcai.ops.packed import PAGE
 from hpcai.parallel import mesh as meshes
 
 FORMATS = ("f32", "bf16", "int8", "int4")
-PROMPT, STEPS, SLOTS, WINDOW = 64, 32, 16, 512
+PROMPT = 64
+STEPS = 32
+SLOTS = 16
+WINDOW = 512
 TEXT = "/usr/share/common-licenses/GPL-3"
 Side = Callable[[list[list[int]]], Any]
 
@@ -113,7 +116,8 @@ def rivals(options: argparse.Namespace, form: str) -> dict[str, Side]:
 
 def speed(comm: Communicator, options: argparse.Namespace) -> None:
     """Print the medians of tokens a second."""
-    single, array = comm.split(comm.rank), np.ones(1 << 26, np.float32)
+    single = comm.split(comm.rank)
+    array = np.ones(1 << 26, np.float32)
     assert single is not None
     shared = restore(options.model, meshes.mesh(comm, meshes.Sizes(tp=comm.size)))
     whole = restore(options.model, meshes.mesh(single, meshes.Sizes())) if comm.rank == 0 else None
@@ -184,7 +188,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--text", default=TEXT, help="for the perplexity")
     parser.add_argument("--windows", type=int, default=8, help="of the text")
-    options, comm = parser.parse_args(), hpcai.init()
+    options = parser.parse_args()
+    comm = hpcai.init()
     blas.limit_threads(1)
     if comm.rank == 0:
         print(machine(comm), flush=True)

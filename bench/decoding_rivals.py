@@ -55,7 +55,8 @@ def convert(model: str, folder: Path) -> None:
 
     ctranslate2.converters.TransformersConverter(model).convert(str(folder / "ctranslate2"), force=True)
     loaded = torch_model(model, "f32")
-    config, names = loaded.config, gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, loaded.config.num_hidden_layers)
+    config = loaded.config
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, loaded.config.num_hidden_layers)
     for form in GGUF_TYPES:
         writer = gguf.GGUFWriter(folder / f"{form}.gguf", "llama")
         writer.add_context_length(config.max_position_embeddings)
@@ -83,13 +84,17 @@ def convert(model: str, folder: Path) -> None:
 def run_transformers(model: str, folder: Path, form: str, prompts: list[list[int]], steps: int = 0) -> Any:
     import torch
 
-    loaded, tokens, past, times = torch_model(model, form), torch.tensor(prompts), None, [perf_counter()]
+    loaded = torch_model(model, form)
+    tokens = torch.tensor(prompts)
+    past = None
+    times = [perf_counter()]
     with torch.inference_mode():
         if not steps:
             return float(np.mean([loaded(window[None], labels=window[None]).loss.item() for window in tokens]))
         for _ in range(steps + 1):
             output = loaded(tokens, past_key_values=past, use_cache=True, logits_to_keep=1)
-            tokens, past = output.logits.argmax(-1), output.past_key_values
+            tokens = output.logits.argmax(-1)
+            past = output.past_key_values
             times.append(perf_counter())
     return times[1] - times[0], (times[-1] - times[1]) / steps
 
@@ -98,7 +103,8 @@ def run_transformers(model: str, folder: Path, form: str, prompts: list[list[int
 def _generator(folder: Path, form: str) -> tuple[Any, list[str]]:
     import ctranslate2
 
-    path, kind = folder / "ctranslate2", {"f32": "float32"}.get(form, form)
+    path = folder / "ctranslate2"
+    kind = {"f32": "float32"}.get(form, form)
     generator = ctranslate2.Generator(str(path), compute_type=kind, intra_threads=CORES)
     return generator, json.loads((path / "vocabulary.json").read_text())
 

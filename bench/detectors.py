@@ -91,7 +91,8 @@ def row(off: Any, on: Any, unit: str) -> str:
     rng = np.random.default_rng(0)
     index = rng.integers(0, len(off), (1000, len(off)))
     low, high = np.quantile(quickest(on[index]) - quickest(off[index]), (0.025, 0.975))
-    a, b = quickest(off), quickest(on)
+    a = quickest(off)
+    b = quickest(on)
     difference = f"{b - a:+.3f} {unit} ({(b - a) / a:+.2%}) | {low:+.3f} to {high:+.3f}"
     return f"{a:.3f} {unit} | {b:.3f} {unit} | {difference} | {np.median(off):.3f}, {np.median(on):.3f}"
 

@@ -22,7 +22,9 @@ import hpcai
 from bench import harness
 from hpcai.data import sources
 
-IMAGES, TEACHER, STUDENT = 3000, (300, 300), (100,)
+IMAGES = 3000
+TEACHER = (300, 300)
+STUDENT = (100,)
 
 
 def halved(x: np.ndarray) -> np.ndarray:
@@ -44,7 +46,8 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=60, help="of each student (60)")
     parser.add_argument("--data-dir", type=Path, help="folder of MNIST")
     chosen = parser.parse_args()
-    whole, kept = sources.load("mnist", chosen.data_dir), np.random.default_rng(0).permutation(60_000)[:IMAGES]
+    whole = sources.load("mnist", chosen.data_dir)
+    kept = np.random.default_rng(0).permutation(60_000)[:IMAGES]
     with tempfile.TemporaryDirectory(prefix="bench-") as place:
         folder = Path(place)
         test: dict[str, Any] = {"x_test": halved(whole.x_test), "y_test": whole.y_test}

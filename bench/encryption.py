@@ -39,7 +39,8 @@ def main() -> None:
     encrypted = Communicator(MpiTransport(duplicate, route=route.meet(duplicate)))  # a job has only one kind
     rows = ["| bytes | plain | encrypted | encrypted / plain |", "|---|---|---|---|"]
     for nbytes in map(int, args.sizes.split(",")):
-        x, calls = np.zeros(nbytes // 4, np.float32), max(2, min(200, (8 << 20) // nbytes))
+        x = np.zeros(nbytes // 4, np.float32)
+        calls = max(2, min(200, (8 << 20) // nbytes))
         rounds = [(seconds(plain, x, calls), seconds(encrypted, x, calls)) for _ in range(args.rounds + 1)][1:]
         plain_s, encrypted_s = (statistics.median(times) for times in zip(*rounds, strict=True))
         ratio = statistics.median(second / first for first, second in rounds)

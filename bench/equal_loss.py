@@ -124,11 +124,14 @@ def report(curves: ByChoice, step_s: ByChoice) -> None:
     uncompressed_s = step_s["none"][: reached["none"][0]].sum()
     print(f"| `--compress` | last loss | steps to {target:.3f} | step | time | sooner |\n|---|---|---|---|---|---|")
     for choice, curve in smooth.items():
-        steps, time, sooner = "not reached", "", ""
+        steps = "not reached"
+        time = ""
+        sooner = ""
         if reached[choice].size:
             steps = reached[choice][0]
             seconds = step_s[choice][:steps].sum()
-            time, sooner = f"{seconds:.1f} s", f"{uncompressed_s / seconds:.2f}x"
+            time = f"{seconds:.1f} s"
+            sooner = f"{uncompressed_s / seconds:.2f}x"
         print(f"| {choice} | {curve[-1]:.4f} | {steps} | {1e3 * np.median(step_s[choice]):.1f} ms | {time} | {sooner} |")
 
 

@@ -89,7 +89,8 @@ def measure(comm: Communicator, row: Row, nbytes: int, rounds: int) -> tuple[flo
     if row.kind not in ("allreduce", "broadcast"):
         length += -length % comm.size
     x = ((np.arange(length, dtype=np.int32) + comm.rank) % 13).astype(dtype)
-    call, shaped = getattr(comm, row.kind), x.reshape(comm.size, -1) if row.kind == "alltoall" else x
+    call = getattr(comm, row.kind)
+    shaped = x.reshape(comm.size, -1) if row.kind == "alltoall" else x
     sides = rivals(comm, row, x)
     ours = call(shaped.copy()).reshape(-1)
     sides["in place"]()

@@ -111,7 +111,9 @@ def compare(comm: Communicator, name: str, arguments: list[str], folder: Path) -
     replica = new_replica(plan, dataset, comm)
     lr = plan.lr.peak
     initial_weights.initialize(options.weights, replica, comm)
-    ours, theirs, seconds = list[Step](), list[float](), list[float]()
+    ours = list[Step]()
+    theirs = list[float]()
+    seconds = list[float]()
 
     class InTurn(transformers.TrainerCallback):
         def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:

@@ -106,7 +106,8 @@ def main() -> int:
 
 def check(parts: Sequence[Part], since: float, rehearse: bool, folder: Path) -> int:
     """Run parts one after the other, and write the table after each. Returns 1 if a law does not hold, else 0."""
-    results, broken = dict[str, list[dict[str, Any]]](), False
+    results = dict[str, list[dict[str, Any]]]()
+    broken = False
     about = machine(rehearse)
     for part in parts:
         left_s = WHOLE_S - (time.time() - since)

@@ -49,7 +49,8 @@ def seconds(xp: Any, calls: Sequence[Call], turns: int) -> float:
     times = []
     for turn in range(turns + 1):
         count = CALLS if turn and turns > 1 else len(calls)
-        begin, end = xp.cuda.Event(), xp.cuda.Event()
+        begin = xp.cuda.Event()
+        end = xp.cuda.Event()
         begin.record()
         for i in range(count):
             calls[i % len(calls)]()
@@ -61,7 +62,8 @@ def seconds(xp: Any, calls: Sequence[Call], turns: int) -> float:
 
 def copy_rate(xp: Any, nbytes: int, turns: int) -> float:
     """Return the bytes per second that a copy on the device reads and writes."""
-    runtime, stream = xp.cuda.runtime, xp.cuda.get_current_stream().ptr
+    runtime = xp.cuda.runtime
+    stream = xp.cuda.get_current_stream().ptr
 
     def copying(x: Any, y: Any) -> Call:
         return lambda: runtime.memcpyAsync(y.data.ptr, x.data.ptr, nbytes, runtime.memcpyDeviceToDevice, stream)
@@ -82,15 +84,18 @@ def _half(xp: Any, n: int) -> Any:
 
 def _encoding(form: str) -> Callable[[Any, int], Call]:
     def prepare(xp: Any, n: int) -> Call:
-        scales, packed = xp.empty(ops.block_count(n), np.float32), xp.empty(ops.packed_bytes(n, form), np.uint8)
-        x, memory = normal(xp, n), xp.zeros(n, np.float32)
+        scales = xp.empty(ops.block_count(n), np.float32)
+        packed = xp.empty(ops.packed_bytes(n, form), np.uint8)
+        x = normal(xp, n)
+        memory = xp.zeros(n, np.float32)
         return lambda: ops.encode_blocks_into(scales, packed, x, form, memory)
 
     return prepare
 
 
 def _decoding(xp: Any, n: int) -> Call:
-    scales, packed = xp.ones(ops.block_count(n), np.float32), xp.ones(ops.packed_bytes(n, "int8"), np.uint8)
+    scales = xp.ones(ops.block_count(n), np.float32)
+    packed = xp.ones(ops.packed_bytes(n, "int8"), np.uint8)
     acc = xp.zeros(n, np.float32)
     return lambda: ops.add_blocks_into(acc, scales, packed, "int8", 0.5)
 
@@ -99,7 +104,8 @@ def _coding_rows(verb: str) -> Callable[[Any, int], Call]:
     """Return what prepares a kernel of an int8 reduction on 4 ranks."""
 
     def prepare(xp: Any, n: int) -> Call:
-        x, memory = normal(xp, n), xp.zeros(n, np.float32)
+        x = normal(xp, n)
+        memory = xp.zeros(n, np.float32)
         coder = row_coder_for(quantize.int8(), x)
         assert coder is not None
         row_elements = n if verb == "average" else n // 4 + 2 * ops.BLOCK
@@ -112,7 +118,8 @@ def _coding_rows(verb: str) -> Callable[[Any, int], Call]:
 
 
 def _folding(xp: Any, n: int) -> Call:
-    acc, x = xp.zeros(n, np.float32), _half(xp, n)
+    acc = xp.zeros(n, np.float32)
+    x = _half(xp, n)
     return lambda: ops.fold_into(acc, x, "sum")
 
 
@@ -122,27 +129,34 @@ def _folding_ranks(xp: Any, n: int) -> Call:
 
 
 def _folding_pair(xp: Any, n: int) -> Call:
-    own, came = normal(xp, n), normal(xp, n)
+    own = normal(xp, n)
+    came = normal(xp, n)
     return lambda: fold_pair(own, own.data.ptr, own.data.ptr, came.data.ptr, own.nbytes, own.dtype, "sum", 1)
 
 
 def _hop_of_lanes(xp: Any, n: int) -> Call:
-    acc, x = xp.zeros(n // 4, np.int32), xp.ones(n // 4, np.int32)
+    acc = xp.zeros(n // 4, np.int32)
+    x = xp.ones(n // 4, np.int32)
     return lambda: ops.fold_into(acc, x, "sum")
 
 
 def _casting(xp: Any, n: int) -> Call:
-    out, x, memory = xp.empty(n, bfloat16), normal(xp, n), xp.zeros(n, np.float32)
+    out = xp.empty(n, bfloat16)
+    x = normal(xp, n)
+    memory = xp.zeros(n, np.float32)
     return lambda: ops.cast_keeping_into(out, x, memory)
 
 
 def _largest(xp: Any, n: int) -> Call:
-    x, memory = normal(xp, n), xp.zeros(n, np.float32)
+    x = normal(xp, n)
+    memory = xp.zeros(n, np.float32)
     return lambda: top_k.largest(x, n // 100, memory)
 
 
 def _random(xp: Any, n: int) -> Call:
-    codec, x, memory = random_k.random_k(0.01), normal(xp, n), xp.zeros(n, np.float32)
+    codec = random_k.random_k(0.01)
+    x = normal(xp, n)
+    memory = xp.zeros(n, np.float32)
     assert codec.keep is not None
     keep = codec.keep
     return lambda: keep(x, memory, 0)
@@ -188,8 +202,10 @@ def _power_sgd(comm: Communicator) -> Callable[[Any, int], Call]:
     def prepare(xp: Any, n: int) -> Call:
         rows = 1 << int(n.bit_length() // 2)
         reducer = power_sgd(4, [(0, (rows, n // rows))])
-        x, memory = normal(xp, n), xp.zeros(n, np.float32)
-        state, keep = reducer.init(x), reducer.keep
+        x = normal(xp, n)
+        memory = xp.zeros(n, np.float32)
+        state = reducer.init(x)
+        keep = reducer.keep
         assert keep is not None
         return lambda: keep(x, memory, comm, state)
 

@@ -66,7 +66,8 @@ def _right(x: Any, expected: int) -> None:
 
 def of_threads(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
     """Time the all-reduce of ranks that are threads on one GPU: the cost of kernels and their ordering without processes."""
-    ranks, nbytes = 4, 40_000 if small else 256 << 20
+    ranks = 4
+    nbytes = 40_000 if small else 256 << 20
 
     def program(comm: Communicator) -> float:
         with xp.cuda.Stream(non_blocking=True):
@@ -80,7 +81,8 @@ def of_threads(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
 
 def of_processes(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
     """Time the all-reduce of ranks that share a GPU, and many short calls in a row."""
-    ways, calls = device_of(comm, xp), 30 if small else 10_000
+    ways = device_of(comm, xp)
+    calls = 30 if small else 10_000
     yield Row(f"memory of GPUs between {comm.size} ranks", "by IPC" if ways.peers is not None else f"by the hosts: {ways.why}")
     done, spent = short_calls(comm, xp, calls)
     yield Row("all-reduces of 4 KiB", f"{done:,} were right, {1e6 * spent / done:,.1f} us each", f"{calls:,}", done == calls)
@@ -91,7 +93,9 @@ def of_processes(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
 
 def short_calls(comm: Communicator, xp: Any, calls: int) -> tuple[int, float]:
     """Make so many all-reduces, or fewer in LONGEST_S. Returns their number and all their seconds."""
-    x, done, spent = comm.symmetric_empty(1024, np.float32, xp), 0, 0.0
+    x = comm.symmetric_empty(1024, np.float32, xp)
+    done = 0
+    spent = 0.0
     while done < calls and spent < LONGEST_S:
         x.fill(comm.rank + done)
         begin = time.perf_counter()

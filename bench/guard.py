@@ -29,7 +29,9 @@ from hpcai.errors import SilentCorruption
 from hpcai.parallel.pipeline import Pipeline
 from hpcai.train import guard, loop
 
-RANKS, EVERY, STEPS = 4, 5, 11
+RANKS = 4
+EVERY = 5
+STEPS = 11
 ROUNDING = 1e-6
 """Parameters, which are below 1, have changed beyond rounding if one differs by more than this."""
 
@@ -69,7 +71,8 @@ def flip_bit(array: Any, flip: Flip) -> None:
 @contextlib.contextmanager
 def planted(flip: Flip) -> Iterator[list[int]]:
     """Plant a fault in the runs within this context. Yields a list that gets the step of each flipped bit."""
-    here, flipped = threading.local(), list[int]()
+    here = threading.local()
+    flipped = list[int]()
 
     def strike(array: Any) -> None:
         flip_bit(array, flip)
@@ -85,7 +88,8 @@ def planted(flip: Flip) -> Iterator[list[int]]:
 
     def step(run: Any) -> None:
         here.rank = getattr(here, "rank", run.comm.rank)  # the number before any rank has left
-        here.step, here.calls = run.progress.step + 1, 0
+        here.step = run.progress.step + 1
+        here.calls = 0
         if due("weights"):
             strike(run.replica.params)
         if due("optimizer"):
@@ -213,7 +217,10 @@ def cost(steps: int) -> None:
 
     An unchecked step differs from a plain one by less than the noise, so the guard's own work in it is timed too.
     """
-    comm, times, step, after_step = hpcai.init(), dict[str, list[float]](), loop._step, loop.after_step
+    comm = hpcai.init()
+    times = dict[str, list[float]]()
+    step = loop._step
+    after_step = loop.after_step
     turns = ["checked", "", *["plain"] * 5, "", *["unchecked"] * 5]  # a step after another kind does not count
     spent = Counter[str]()
 

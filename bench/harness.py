@@ -29,7 +29,8 @@ def bind_to_core(comm: Communicator) -> None:
 
     Unbound, a library with a pool of threads computes on the cores of other ranks too.
     """
-    host, allowed = socket.gethostname(), sorted(os.sched_getaffinity(0))
+    host = socket.gethostname()
+    allowed = sorted(os.sched_getaffinity(0))
     ranks = comm.allgather_object((host, {cpu: _core(cpu) for cpu in allowed}))
     cpu = choose_cpus([cores for name, cores in ranks[: comm.rank + 1] if name == host])[-1]
     for thread in os.listdir("/proc/self/task"):
@@ -43,7 +44,8 @@ def choose_cpus(allowed: list[dict[int, str]]) -> list[int]:
     >>> choose_cpus([{0: "0-1", 1: "0-1", 2: "2-3", 3: "2-3"}] * 5)
     [0, 2, 1, 3, 0]
     """
-    cpus, cores = list[int](), list[str]()
+    cpus = list[int]()
+    cores = list[str]()
     for core_of in allowed:
         cpus.append(min((cores.count(core), cpus.count(cpu), cpu) for cpu, core in core_of.items())[2])
         cores.append(core_of[cpus[-1]])

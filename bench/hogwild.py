@@ -123,7 +123,8 @@ def learning(comm: Communicator, dataset: Any, seed: int = 0, parts: int = 1) ->
     """
     from hpcai.strategies.hogwild import EpochOrders, learn
 
-    replica, rows = fresh_replica(comm, dataset), dataset.samples[0]
+    replica = fresh_replica(comm, dataset)
+    rows = dataset.samples[0]
     ends = np.linspace(0, len(rows) // parts, PARTS + 1).astype(int)[1:]
     orders = EpochOrders(comm, len(rows), lambda number: np.random.default_rng((seed, number)).permutation(rows.index))
     numbers = itertools.count()

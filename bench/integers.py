@@ -37,7 +37,9 @@ SIZES = {
 which do not fit into caches.
 """
 
-ZEROS, GROUP, ROUNDS = 0.9, 64, 24
+ZEROS = 0.9
+GROUP = 64
+ROUNDS = 24
 INPUTS = np.array([1 / 32, 128], np.float32)
 
 
@@ -94,8 +96,11 @@ def products(k: int, n: int, rng: np.random.Generator) -> dict[str, tuple[Callab
     pruned = whole * (rng.random((k, n)) >= ZEROS)
     levels8, scale = quantised.rounded(whole, np.dtype(np.int8), 0)
     levels4, groups = quantised.rounded(whole, xp.int4, 0, GROUP)
-    real8, real4, scales = quantised.dequantise(levels8, scale), quantised.dequantise(levels4, groups, GROUP), scale.reshape(-1)
-    ours8, ours4 = quantised.multiplying(levels8, scales, INPUTS), quantised.multiplying_int4(levels4, groups, GROUP)
+    real8 = quantised.dequantise(levels8, scale)
+    real4 = quantised.dequantise(levels4, groups, GROUP)
+    scales = scale.reshape(-1)
+    ours8 = quantised.multiplying(levels8, scales, INPUTS)
+    ours4 = quantised.multiplying_int4(levels4, groups, GROUP)
     sparse90 = sparse_multiply(pruned)
     return {
         "f32": (lambda x: ops.matmul_into(np.empty((len(x), n), np.float32), x, whole), whole),

@@ -44,7 +44,8 @@ def step(
     from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
     mesh = Mesh(np.array(jax.devices()), ("data",))
-    rows, whole = NamedSharding(mesh, PartitionSpec("data")), NamedSharding(mesh, PartitionSpec())
+    rows = NamedSharding(mesh, PartitionSpec("data"))
+    whole = NamedSharding(mesh, PartitionSpec())
 
     def placed(value: Any) -> Any:
         return jax.make_array_from_process_local_data(whole, np.asarray(value))
@@ -103,7 +104,8 @@ def _weighted(jax: Any, layer: Layer, weight: Any, x: Any) -> Any:
         return x @ weight
     if layer.kind == "conv2d":
         kernel, pad, stride = (layer.settings[key] for key in ("kernel", "pad", "stride"))
-        filters, orders = weight.reshape(kernel, kernel, x.shape[3], -1), ("NHWC", "HWIO", "NHWC")
+        filters = weight.reshape(kernel, kernel, x.shape[3], -1)
+        orders = ("NHWC", "HWIO", "NHWC")
         return jax.lax.conv_general_dilated(x, filters, (stride, stride), [(pad, pad)] * 2, dimension_numbers=orders)
     grouped = x.reshape(*x.shape[:3], layer.settings["groups"], -1)
     return jax.nn.standardize(grouped, (1, 2, 4), epsilon=1e-5).reshape(x.shape) * weight
@@ -114,7 +116,8 @@ def gpt(jax: Any, options: Options, params: Any, x: Any) -> Any:
     heads = options.heads
 
     def norm(name: str, x: Any) -> Any:
-        mean, variance = x.mean(-1, keepdims=True), x.var(-1, keepdims=True)
+        mean = x.mean(-1, keepdims=True)
+        variance = x.var(-1, keepdims=True)
         return (x - mean) * jax.lax.rsqrt(variance + 1e-5) * params[f"{name}.weight"] + params[f"{name}.bias"]
 
     def linear(name: str, x: Any, *, transposed: bool) -> Any:

@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-START_S, ANSWER_S = 120.0, 600.0
+START_S = 120.0
+ANSWER_S = 600.0
 
 
 class Job(AbstractContextManager["Job"]):

@@ -64,7 +64,8 @@ def learned(part: Part, rate: float, seed: int, data: str, folder: Path) -> dict
     from hpcai.train.options.parser import parse
 
     flags = [*part.flags.split(), "--lr", str(rate), "--seed", str(seed), "--data", data, "--run-dir", str(folder)]
-    options, begin = parse(flags), process_time()
+    options = parse(flags)
+    begin = process_time()
     with open(os.devnull, "w") as quiet, contextlib.redirect_stdout(quiet), contextlib.redirect_stderr(quiet):
         summary = threads.run(part.ranks, lambda comm: fit(options, comm))[0]
     shutil.rmtree(folder)

@@ -69,7 +69,10 @@ class Splicer:
     """Sends without a copy, through a pipe."""
 
     def __init__(self, connection: socket.socket, pipe: tuple[int, int]):
-        self.connection, self.pipe, self.piped, self.vmsplice = connection, pipe, 0, ctypes.CDLL(None).vmsplice
+        self.connection = connection
+        self.pipe = pipe
+        self.piped = 0
+        self.vmsplice = ctypes.CDLL(None).vmsplice
 
     def send(self, x: np.ndarray) -> int:
         """As socket.send; the next call must continue after the sent bytes."""

@@ -102,7 +102,8 @@ def readers(folder: Path, comm: Communicator) -> dict[str, Callable[[], Iterable
 
 
 def rate(lengths: Iterable[int], begin: float) -> float:
-    count, first = 0, (0, 0.0)
+    count = 0
+    first = (0, 0.0)
     for length in lengths:
         count += length
         first = first if first[0] else (count, perf_counter())
@@ -153,7 +154,8 @@ def step(folder: Path, comm: Communicator, _: str | None) -> None:
         seconds.append((sum(1 for _ in loader), perf_counter() - begin)[1] / len(loader))
     trained = hpcai.fit("mlp", str(source), comm, hidden=(1024, 1024), steps=150, run_dir=str(folder / "run"))
     if comm.rank == 0:
-        batch_s, step_s = statistics.median(seconds[1:]), 128 / trained.summary["samples_per_s"]
+        batch_s = statistics.median(seconds[1:])
+        step_s = 128 / trained.summary["samples_per_s"]
         print(f"{comm.size} ranks: a batch {batch_s * 1e6:.0f} us, a step {step_s * 1e3:.1f} ms, {batch_s / step_s:.2%}")
 
 
@@ -169,9 +171,11 @@ def large(folder: Path, comm: Communicator, _: str | None) -> None:
 def fetch(folder: Path, comm: Communicator, _: str | None) -> None:
     from mpi4py import MPI
 
-    rows, width = 30_000, 784
+    rows = 30_000
+    width = 784
     source = comm.on_root(lambda: sparse(folder / "fetch", {"train": (comm.size, rows)}, width))
-    loader, share = hpcai.data.loader(source, 128, comm, columns=["x"]), np.empty((128 // comm.size, width), np.float32)
+    loader = hpcai.data.loader(source, 128, comm, columns=["x"])
+    share = np.empty((128 // comm.size, width), np.float32)
     window = MPI.Win.Allocate(rows * width * 4, width * 4, comm=comm.mpi)
     window.Lock_all()
 

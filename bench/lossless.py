@@ -50,7 +50,8 @@ def main() -> None:
         print(f"{comm.size} ranks. {machine(comm)}\n")
         print("| | fewer bytes | trial | without | with | speed | same bits |\n|---|---|---|---|---|---|---|")
     for name in filter(None, arguments.arrays.split(",")):
-        kind, nbytes = name.split(":")[0], size_of(name.split(":")[1])
+        kind = name.split(":")[0]
+        nbytes = size_of(name.split(":")[1])
         compare(comm, f"all-reduce, {name}", partial(all_reduce, kind, nbytes), arguments.rounds, max(1, (16 << 20) // nbytes))
     for name in arguments.trainings:
         flags, batch = TRAININGS[name]
@@ -76,10 +77,12 @@ def training(flags: str, comm: Communicator) -> Side:
 
 def compare(comm: Communicator, name: str, make: Callable[[Communicator], Side], rounds: int, inner: int) -> None:
     """Time both sides, and print their row."""
-    calls, results = {}, []
+    calls = {}
+    results = []
     for setting in ("0", "auto"):
         os.environ["HPCAI_LOSSLESS"] = setting
-        known, own = set(comm.family), comm.split(0)
+        known = set(comm.family)
+        own = comm.split(0)
         assert own is not None
         calls[setting], result = make(own)
         results.append(result)

@@ -32,7 +32,9 @@ class Alternating:
     def __init__(self) -> None:
         self.blocks: list[list[float]] = []
         self.within: list[float] = []
-        self.event, self.last, self.count = Prometheus.event, perf_counter(), 0
+        self.event = Prometheus.event
+        self.last = perf_counter()
+        self.count = 0
 
     def __call__(self, sink: Prometheus, event: Any) -> None:
         """Measure the step before this event, and the sink."""
@@ -74,8 +76,10 @@ def main() -> None:
     """Print shares of a step's time."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=6000, help="of the run (6000)")
-    chosen, comm = parser.parse_args(), hpcai.init()
-    alternating, compared = Alternating(), list[float]()
+    chosen = parser.parse_args()
+    comm = hpcai.init()
+    alternating = Alternating()
+    compared = list[float]()
     inner = RankStats.compare
 
     def compare(*arguments: Any) -> Any:
@@ -102,7 +106,8 @@ def main() -> None:
         meter = energy.Meter(lambda: energy.rapl(counters(folder / "powercap")))
         reading = mean_s(meter.read, 1000)
     times = [statistics.median(block) for block in alternating.blocks if len(block) == BLOCK - 1]
-    off, within = statistics.median(times[1::2]), statistics.median(alternating.within)
+    off = statistics.median(times[1::2])
+    within = statistics.median(alternating.within)
     ratio, low, high = interval([on / off for on, off in zip(times[::2], times[1::2], strict=False)])
     print(machine(comm))
     print(f"a step of {1e3 * off:.3f} ms: {ratio - 1:+.2%} with the sink (95 %: {low - 1:+.2%} to {high - 1:+.2%})")

@@ -20,7 +20,8 @@ from bench import harness
 from bench.distil import accuracy, halved
 from hpcai.data import sources
 
-IMAGES, HIDDEN = 10_000, (300, 300)
+IMAGES = 10_000
+HIDDEN = (300, 300)
 
 
 def main() -> None:
@@ -36,7 +37,8 @@ def main() -> None:
         folder = Path(place)
         for name, source, where, images in (("first", "mnist", chosen.data_dir, None), ("second", "fashion-mnist", None, IMAGES)):
             dataset = sources.load(source, where)
-            train, test = (halved(dataset.x_train[:images]), dataset.y_train[:images]), (halved(dataset.x_test), dataset.y_test)
+            train = (halved(dataset.x_train[:images]), dataset.y_train[:images])
+            test = (halved(dataset.x_test), dataset.y_test)
             np.savez(folder / f"{name}.npz", x_train=train[0], y_train=train[1], x_test=test[0], y_test=test[1])
         print(f"MNIST {accuracy(HIDDEN, f'npz:{folder}/first.npz', folder / 'trained', epochs=5, lr=0.001):.2f} %", flush=True)
         for begin, weights in (("random", {}), ("trained", {"weights": str(folder / "trained")})):
@@ -52,7 +54,8 @@ def main() -> None:
                     **weights,
                     **how,
                 }
-                data, run = f"npz:{folder}/second.npz", folder / "run"
+                data = f"npz:{folder}/second.npz"
+                run = folder / "run"
                 reached = [accuracy(HIDDEN, data, run, seed=seed, **common) for seed in range(chosen.seeds)]
                 spread = f"{min(reached):.2f} to {max(reached):.2f}"
                 print(

@@ -29,7 +29,8 @@ from hpcai.parallel.pipeline import MicroBatch, Pipeline, Stages
 from hpcai.parallel.schedules import Action, TimedAction
 from hpcai.parallel.zero import WholeGradients
 
-ROWS, WIDTH = 1024, 128
+ROWS = 1024
+WIDTH = 128
 
 
 def main() -> None:
@@ -67,7 +68,8 @@ def side(arguments: argparse.Namespace, comm: Communicator, name: str) -> Callab
     seconds = arguments.ms / 1e3 / chunks
     layers = [layer for i in range(chunks) for layer in (waiting(f"begin{i}", 0.0), waiting(f"stage{i}", seconds))]
     model = models.sequential("waiting", *layers, loss=losses.mean_squared_error())
-    shape, spans = ((ROWS, WIDTH),) * chunks, tuple(slice(2 * i, 2 * i + 2) for i in range(chunks))
+    shape = ((ROWS, WIDTH),) * chunks
+    spans = tuple(slice(2 * i, 2 * i + 2) for i in range(chunks))
     pipeline = Pipeline(Stages(model, spans, shape, shape), comm, np.dtype(np.float32))
     plan = schedules.plan(name, comm.size, arguments.micro_batches, chunks)
     x = np.zeros((ROWS, WIDTH), np.float32)
@@ -126,7 +128,8 @@ def report(arguments: argparse.Namespace, comm: Communicator, results: dict[str,
         equal = dict.fromkeys("FIW", arguments.ms / chunks)
         theory = schedules.bubble_in_theory(name, comm.size, arguments.micro_batches, equal, chunks)
         seconds, idle = (statistics.median(column) for column in zip(*turns, strict=True))
-        least, most = min(idle for _, idle in turns), max(idle for _, idle in turns)
+        least = min(idle for _, idle in turns)
+        most = max(idle for _, idle in turns)
         print(f"| {name} | {1e3 * seconds:.1f} ms | {idle:.2%} | {theory:.2%} | {idle / theory:.3f} | {least:.2%} - {most:.2%} |")
 
 

@@ -26,7 +26,8 @@ import numpy as np
 
 import hpcai
 
-NUMBERS, CATEGORIES = 13, (16, 3, 99)
+NUMBERS = 13
+CATEGORIES = (16, 3, 99)
 TRAINED = 60_000
 
 
@@ -68,10 +69,12 @@ class Taken(NamedTuple):
 def taken(ranks: int, run: Path, data: Path, output: Path) -> Taken:
     """Return the seconds that the command takes on so many ranks."""
     output.unlink(missing_ok=True)
-    began, before = time.perf_counter(), resource.getrusage(resource.RUSAGE_CHILDREN)
+    began = time.perf_counter()
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
     with start(ranks, run, data, output) as job:
         stdout, _ = job.communicate()
-    whole, after = time.perf_counter() - began, resource.getrusage(resource.RUSAGE_CHILDREN)
+    whole = time.perf_counter() - began
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return Taken(work(stdout), whole, (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) / ranks)
 
 
@@ -87,7 +90,8 @@ def apart(count: int, run: Path, data: Path, folder: Path) -> float:
 
 def kills(count: int, run: Path, data: Path, folder: Path, longest_s: float) -> None:
     """End runs at random instants until one is complete, and compare its file with that of an undisturbed run."""
-    rng, output = random.Random(0), folder / "killed.csv"
+    rng = random.Random(0)
+    output = folder / "killed.csv"
     for i in range(count + 1):
         with start(rng.choice([1, 2, 3]), run, data, output) as job:
             if i < count:
@@ -116,7 +120,8 @@ def main() -> None:
         table(folder / "new.csv", chosen.rows, 1)
         columns: dict[str, Any] = {"label_column": "delay", "categorical_columns": tuple(f"c{i}" for i in range(len(CATEGORIES)))}
         hpcai.fit("mlp", f"csv:{folder}/train.csv", hidden=(64, 32), epochs=1, run_dir=str(folder / "run"), **columns)
-        speedups, bound = [], []
+        speedups = []
+        bound = []
         for _ in range(chosen.repeats):
             single, more = (taken(n, folder / "run", folder / "new.csv", folder / f"{n}.csv") for n in (1, chosen.ranks))
             speedups.append(single.work / more.work)

@@ -32,7 +32,12 @@ from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 from hpcai.train.training import batch_of, sample_buffer
 
-EPSILON, DELTA, EPOCHS, BATCH, LR, HIDDEN = 3.0, 1e-5, 3, 512, 1.0, 128
+EPSILON = 3.0
+DELTA = 1e-5
+EPOCHS = 3
+BATCH = 512
+LR = 1.0
+HIDDEN = 128
 
 
 def torch_mlp() -> Any:
@@ -66,12 +71,14 @@ CASES: dict[str, dict[str, Any]] = {
 def sides(comm: Communicator, values: dict[str, Any]) -> dict[str, Callable[[], Any]]:
     """Return a plain and a private step of the same model on random data. Both include taking their samples."""
     options = parser.from_values(values)
-    noise, labels = np.random.default_rng(0).integers(0, 256, (8192, 784), np.uint8), np.arange(8192) % 10
+    noise = np.random.default_rng(0).integers(0, 256, (8192, 784), np.uint8)
+    labels = np.arange(8192) % 10
     dataset = Dataset("images", noise, labels, noise, labels, (28, 28), 10, 2 / 255, -1.0)
     if options.model == "gpt":
         dataset = Dataset("text", noise.reshape(-1), labels[:0], noise[0], labels[:0], (128,), 256, context=128)
     plain, private = (new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm) for _ in range(2))
-    rows, steps = sample_buffer(dataset, options.batch, plain), itertools.count()
+    rows = sample_buffer(dataset, options.batch, plain)
+    steps = itertools.count()
     mechanism = Mechanism(options.batch / dataset.train_samples, 1.0, 1.0, options.batch)
 
     def plain_step() -> None:

@@ -26,7 +26,8 @@ LAYERS = ((8, 128, 32), (32, 64, 64), (8, 1024, 1024), (128, 1024, 1024), (1024,
 
 def main() -> None:
     """Print BLAS's time divided by hpcai's."""
-    comm, rng = hpcai.init(), np.random.default_rng(0)
+    comm = hpcai.init()
+    rng = np.random.default_rng(0)
     bind_to_core(comm)
     print(f"{processor()}; hpcai on {native.lanes()}\n")
     print("| rows, inputs, outputs | forward | input's gradient | weight's gradient |\n|---|---|---|---|")
@@ -37,7 +38,8 @@ def main() -> None:
         ratios = []
         for a, b in ((x, weight), (y, weight.T), (x.T, y)):
             out = memory.empty((len(a), b.shape[1]), np.float32)
-            own, blas = partial(native.kernels().product, out, a, b, None), partial(np.matmul, a, b, out=out)
+            own = partial(native.kernels().product, out, a, b, None)
+            blas = partial(np.matmul, a, b, out=out)
             times = interleaved(comm, {"hpcai": own, "BLAS": blas}, 7, max(1, min(200, 10**8 // (a.size * b.shape[1]))))
             ratios.append(np.median(np.divide(times["BLAS"], times["hpcai"])))
         print(f"| {rows}, {inputs}, {outputs} | {' | '.join(f'{ratio:.2f}' for ratio in ratios)} |")

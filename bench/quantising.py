@@ -87,7 +87,8 @@ def step_times(comm: Communicator, model: str, data: str) -> dict[str, float]:
     )
     rows = np.empty((0 if dataset.context else plain.batch, dataset.x_train.shape[-1]), np.float32)
     x, target = take(dataset, np.arange(plain.batch), rows)
-    sides, forms = dict[str, Any](), dict[str, Any](f32=None, int8="int8", int4="int4")
+    sides = dict[str, Any]()
+    forms = dict[str, Any](f32=None, int8="int8", int4="int4")
     for form, chosen in forms.items():
         replica = new_replica(
             from_options.plan_of(dataclasses.replace(plain, quantize=chosen), dataset, comm.size), dataset, comm

@@ -47,7 +47,9 @@ TASKS = {
 WIDE = {"count": 64, "rollout": 64, "batch": 1024, "epochs": 4, "gamma": 0.98, "gae_lambda": 0.8}
 """Settings with many environments, as on a cluster."""
 
-BUDGET, EPISODES, SECONDS = 100_000, 100, 0.4
+BUDGET = 100_000
+EPISODES = 100
+SECONDS = 0.4
 
 Check = Callable[[int, Callable[[Any], Any]], bool]
 """(steps so far, observations -> actions) -> whether to stop."""
@@ -96,7 +98,8 @@ def mean_return(task: str, act: Callable[[Any], Any]) -> float:
     """Return the mean return of the same 100 episodes for both sides, with the most likely actions."""
     envs = gymnasium.make_vec(task, EPISODES)
     observations, _ = envs.reset(seed=10_000)
-    returns, running = np.zeros(EPISODES), np.ones(EPISODES, bool)
+    returns = np.zeros(EPISODES)
+    running = np.ones(EPISODES, bool)
     while running.any():
         observations, rewards, terminated, truncated, _ = envs.step(act(observations))
         returns += rewards * running
@@ -106,7 +109,8 @@ def mean_return(task: str, act: Callable[[Any], Any]) -> float:
 
 def solve(side: str, name: str, seed: int) -> str:
     """Train until an evaluation reaches the task's return; return a row of the table."""
-    task, scores = TASKS[name], dict[int, float]()
+    task = TASKS[name]
+    scores = dict[int, float]()
 
     def check(steps: int, act: Callable[[Any], Any]) -> bool:
         if steps and steps % task.every == 0:
@@ -139,7 +143,8 @@ def rate(train: Callable[..., None], task: str, settings: dict[str, Any], **more
 def speed(task: str, settings: dict[str, Any], rounds: int) -> None:
     """On 2 ranks, run the sides in turns and print the medians. Rank 1 sleeps while a side has one process."""
     comm = hpcai.init()
-    alone, cores = comm.split(comm.rank), comm.allgather_object(os.sched_getaffinity(0))
+    alone = comm.split(comm.rank)
+    cores = comm.allgather_object(os.sched_getaffinity(0))
     os.sched_setaffinity(0, set().union(*cores))  # OpenMP counts the cores when it is loaded
     import torch
 

@@ -56,7 +56,8 @@ def mpi_library() -> Library:
     world = MPI.COMM_WORLD
 
     def call(collective: str, x: Any) -> tuple[Callable[[], Any], Any]:
-        kind, out = type_of(MPI, x.dtype), x
+        kind = type_of(MPI, x.dtype)
+        out = x
         if collective in ("reduce_scatter", "alltoall"):
             out = np.empty(x.size // (world.size if collective == "reduce_scatter" else 1), x.dtype)
         sent, came = (x, out) if x.dtype == np.float32 else ([x.view(np.uint8), kind], [out.view(np.uint8), kind])
@@ -76,7 +77,8 @@ def type_of(MPI: Any, dtype: np.dtype) -> Any:
     """Return the library's own type of f32, f16 or bf16 elements. Raises: LookupError if it has none."""
     if dtype == np.float32:
         return MPI.FLOAT
-    name, vendor = next(short for short, known in DTYPES.items() if known == dtype), MPI.get_vendor()[0]
+    name = next(short for short, known in DTYPES.items() if known == dtype)
+    vendor = MPI.get_vendor()[0]
     if vendor == "Open MPI":
         symbol = {"f16": "ompi_mpi_short_float"}.get(name, "")
         if not symbol or not hasattr(ctypes.CDLL("libmpi.so.40"), symbol):
@@ -107,9 +109,11 @@ class Rank:
 
     def use(self, collective: str, size: str, kind: str, dtype: str) -> str:
         """Make an array of so many bytes, a kind and a dtype, unless there is one, and check the collective's result on it."""
-        key, status = (collective, size, kind, dtype), "ok"
+        key = (collective, size, kind, dtype)
+        status = "ok"
         if key not in self.prepared:
-            P, n = self.library.size, max(1, int(size) // DTYPES[dtype].itemsize)
+            P = self.library.size
+            n = max(1, int(size) // DTYPES[dtype].itemsize)
             n = n if collective in ("allreduce", "broadcast") else -(-n // P) * P
             x = self.library.array(n, kind, DTYPES[dtype])
             try:

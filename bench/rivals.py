@@ -129,7 +129,9 @@ def screened(options: argparse.Namespace, sizes: list[int]) -> dict[str, dict[in
 
     An MPI is missing if it cannot run the collective, and from the size on at which it is hopelessly slow.
     """
-    tried, least, best = sizes[:: options.first_pass], dict[int, float](), dict[str, dict[int, Side]]()
+    tried = sizes[:: options.first_pass]
+    least = dict[int, float]()
+    best = dict[str, dict[int, Side]]()
     for mpi in options.compared:
         fastest = best_settings(options, mpi, tried, least)
         nearest = {size: tried[i // options.first_pass] for i, size in enumerate(sizes)}
@@ -195,7 +197,8 @@ def block(job: Job, inner: int) -> float:
 
 def interleaved(options: argparse.Namespace, best: dict[str, dict[int, Side]], sizes: list[int]) -> list[dict[str, Any]]:
     """Return a record of each size: all sides' median times, and the ratios of the best rival's to hpcai's."""
-    records, rng = [], random.Random(0)
+    records = []
+    rng = random.Random(0)
     with ExitStack() as stack:
         ours = stack.enter_context(start(options, Side("hpcai", "", {})))
         names = {(side.mpi, side.setting): side for chosen in best.values() for side in chosen.values()}
@@ -259,7 +262,9 @@ def record_of(size: int, times: dict[str, list[float]], chosen: dict[str, str]) 
 
 
 def line(record: dict[str, Any]) -> str:
-    us, rival, ratio = record["us"], record["rival"], record["ratio"]
+    us = record["us"]
+    rival = record["rival"]
+    ratio = record["ratio"]
     setting = f", {record['settings'][rival]}" if rival in record["settings"] else ""
     many = f"; by messages: {us[MESSAGES]:.2f} us" if MESSAGES in us else ""
     many += f"; {AS_MANY}: {us[AS_MANY]:.2f} us, {ratio[AS_MANY]:.2f}" if AS_MANY in us else ""

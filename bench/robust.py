@@ -29,8 +29,12 @@ from hpcai.ops import blas
 from hpcai.reduce import robust
 from hpcai.train import replica, step_functions
 
-RANKS, HONEST = 10, 8
-BATCH, HIDDEN, LR, BETA = 250, 16, 0.3, 0.9
+RANKS = 10
+HONEST = 8
+BATCH = 250
+HIDDEN = 16
+LR = 0.3
+BETA = 0.9
 RULES = ("mean", "clip", "centered", "median", "trimmed:2")
 ATTACKS = {
     "none": "",
@@ -51,7 +55,8 @@ def byzfl(module: str) -> Any:
 
 def their_rule(name: str) -> Callable[[Any], Any]:
     """Return ByzFL's aggregator for a value of --robust. Without a limit it gets the median norm in each call."""
-    library, (base, _, argument) = byzfl("aggregators"), name.partition(":")
+    library = byzfl("aggregators")
+    (base, _, argument) = name.partition(":")
 
     def limit(vectors: Any) -> float:
         return float(argument or np.median(np.linalg.norm(vectors, axis=1)))
@@ -83,7 +88,8 @@ def network(dataset: Dataset) -> models.Model:
 
 def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     """Return the test accuracy of `hpcai.fit` on thread ranks."""
-    reducer, batch_of = robust.by_name("trimmed:1" if rule == "mean" else rule), step_functions.batch_of
+    reducer = robust.by_name("trimmed:1" if rule == "mean" else rule)
+    batch_of = step_functions.batch_of
     reduce = robust.trimmed(0).reduce if rule == "mean" else reducer.reduce
     vectors = np.zeros((RANKS, network(dataset).layout.size), np.float32)
 
@@ -131,7 +137,8 @@ def theirs(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     params = [
         torch.tensor(initial[slot.start : slot.stop].reshape(slot.shape), requires_grad=True) for slot in model.layout.slots
     ]
-    sizes, aggregate = [p.numel() for p in params], their_rule(rule)
+    sizes = [p.numel() for p in params]
+    aggregate = their_rule(rule)
     momenta = np.zeros((RANKS, sum(sizes)), np.float32)
 
     def scores(index: Any, train: bool) -> tuple[Any, Any]:

@@ -38,7 +38,8 @@ from hpcai.train.planning import from_options
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
-CONTEXT, NODE = 128, 8
+CONTEXT = 128
+NODE = 8
 
 
 class Costs(NamedTuple):
@@ -96,7 +97,8 @@ def side(options: Options, flags: list[str], comm: Communicator) -> tuple[Callab
     here = dataclasses.replace(options, **changes)
     _, _, dataset = random_batch(comm, 1, CONTEXT)
     replica = new_replica(from_options.plan_of(here, dataset, comm.size), dataset, comm)
-    rng, dp = np.random.default_rng(0), replica.mesh.dp
+    rng = np.random.default_rng(0)
+    dp = replica.mesh.dp
     share = slice(options.batch * dp.rank // dp.size, options.batch * (dp.rank + 1) // dp.size)
     x, y = (rng.integers(0, 256, (options.batch, CONTEXT))[share] for _ in range(2))
     count = iter(range(1 << 30))
@@ -161,11 +163,14 @@ def named(name: str) -> tuple[Sizes, str, int]:
 
 def measured_costs(options: Options, comm: Communicator) -> Costs:
     """Measured on rank 0 alone, but for the collectives."""
-    samples, model = 4, gpt.gpt(gpt.Shape(options.layers, options.width, options.heads, CONTEXT))
+    samples = 4
+    model = gpt.gpt(gpt.Shape(options.layers, options.width, options.heads, CONTEXT))
     groups = stages.measure(model, np.zeros((samples, CONTEXT), np.int64), np.dtype(np.float32)) if comm.rank == 0 else []
     flat = models.initialise(model, 0)
     optimizer = build_optimizer(from_options.optimizer(options), model)
-    grads, state, times = flat.copy(), optimizer.init(flat), []
+    grads = flat.copy()
+    state = optimizer.init(flat)
+    times = []
     for _ in range(5):
         begin = perf_counter()
         optimizer.update(flat, grads, state, 0, 1e-9, 1.0)
@@ -181,7 +186,8 @@ def collective(comm: Communicator) -> tuple[float, float]:
         return 1e-6, 1e-10
     points = []
     for n in (1024, 1 << 19):
-        x, times = comm.symmetric_empty(n, np.float32), []
+        x = comm.symmetric_empty(n, np.float32)
+        times = []
         x[:] = 0
         for _ in range(30):
             comm.barrier()
@@ -241,7 +247,8 @@ def predicted(options: Options, comm: Communicator, costs: Costs, plot: Path | N
     print(f"{1e-9 / comm.selection().constants.network_byte_s:.1f} GB/s). Efficiency against one rank.\n")
     print(f"| ranks | {' | '.join(kinds)} |\n|---{'|---' * len(kinds)}|")
     for power in range(13):
-        n, cells = 1 << power, []
+        n = 1 << power
+        cells = []
         for name, make in kinds.items():
             split = make(n)
             efficiency = single_s / predict(costs, options, split, each * n, comm) if split else None

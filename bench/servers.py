@@ -63,9 +63,12 @@ def carry(comm: Communicator) -> None:
     from hpcai.strategies.strategy import StepReport
 
     _, _, replica = replica_of("--strategy ps:async", comm, ELEMENTS // 75)
-    side, params, grads = replica.state.side, replica.params, replica.buffers.grads
+    side = replica.state.side
+    params = replica.params
+    grads = replica.buffers.grads
     workers, server, raw = comm.size - 1, comm.size - 1, comm.transport.comm  # type: ignore[attr-defined]
-    optimizer, came = replica.state.served.base.optimizer, np.zeros_like(params)
+    optimizer = replica.state.served.base.optimizer
+    came = np.zeros_like(params)
 
     def push(at: int) -> StepReport:
         for i in range(len(replica.buckets)):

@@ -45,7 +45,8 @@ class Transformers:
         import torch
         from transformers import DynamicCache, GPT2Config, GPT2LMHeadModel
 
-        self.torch, self.cache = torch, DynamicCache
+        self.torch = torch
+        self.cache = DynamicCache
         torch.set_num_threads(os.cpu_count() or 1)
         sizes = {"n_embd": SHAPE.width, "n_layer": SHAPE.layers, "n_head": SHAPE.heads, "n_positions": SHAPE.context}
         config = GPT2Config(
@@ -193,8 +194,12 @@ def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
         rng = np.random.default_rng(rate)
         due = np.cumsum(rng.exponential(1 / rate, rate * rounds))
         counts = rng.exponential(MEAN, len(due)).clip(1, SHAPE.context - PROMPT).astype(int).tolist()
-        last, first, between = due.copy(), list[float](), list[float]()
-        begin, sent, seen = perf_counter(), 0, set[int]()
+        last = due.copy()
+        first = list[float]()
+        between = list[float]()
+        begin = perf_counter()
+        sent = 0
+        seen = set[int]()
         while sent < len(due) or both.busy:
             upto = int(comm.broadcast(np.array([np.searchsorted(due, perf_counter() - begin)]))[0])
             for i in range(sent, upto):

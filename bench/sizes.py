@@ -84,7 +84,8 @@ def text(path: Path, nbytes: int, line: int = 12) -> None:
     """Write words, so many in a line."""
     words = [f"{a}{b}{c}" for a in ("ka", "to", "mi", "re") for b in ("na", "lu", "so", "") for c in ("n", "r", "s", "")]
     with path.open("w") as file:
-        size, i = 0, 0
+        size = 0
+        i = 0
         while size < nbytes:
             i += 1
             size += file.write(words[(i * i * 31 + i // 7) % len(words)] + ("\n" if i % line == 0 else " "))
@@ -285,7 +286,8 @@ def main() -> int:
     """Print a row of the table for each command; return 1 if one grows faster than its input."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", help="words between commas: what grows has one of them in its name (all)")
-    words, wrong = parser.parse_args().only.split(","), 0
+    words = parser.parse_args().only.split(",")
+    wrong = 0
     with tempfile.TemporaryDirectory(prefix="bench-") as place:
         empty = used(["-c", "import hpcai; hpcai.init()"], Path(place) / "log")
     print(f"{processor()}\nan empty start: {empty.mb:.0f} MB, {empty.seconds:.1f} s\n")
@@ -299,7 +301,8 @@ def main() -> int:
             print(f"| {group.grows} | {error} {stderr} | | | failed |", flush=True)
             continue
         for command, usages in rows.items():
-            mb, seconds = [usage.mb for usage in usages], [usage.seconds for usage in usages]
+            mb = [usage.mb for usage in usages]
+            seconds = [usage.seconds for usage in usages]
             superlinear = [
                 name for name, is_faster in (("memory", faster(mb, FLAT_MB)), ("time", faster(seconds, FLAT_S))) if is_faster
             ]

@@ -46,8 +46,10 @@ class Measured(NamedTuple):
 
 def runtimes(path: str, folder: Path) -> tuple[dict[str, Call], int]:
     """Return a function that runs the model for each runtime, and the bytes of its ONNX file."""
-    content, restored = file.content(weights.read(path)), with_sparse_kernels(restore(path))
-    name, run = "input_ids" if restored.identity["model"] == "gpt" else "input", parity.runner(content, threads=1)
+    content = file.content(weights.read(path))
+    restored = with_sparse_kernels(restore(path))
+    name = "input_ids" if restored.identity["model"] == "gpt" else "input"
+    run = parity.runner(content, threads=1)
     calls: dict[str, Call] = {"hpcai": lambda x: scores(restored, x), "onnxruntime": lambda x: run({name: x})}
     if find_spec("openvino") and restored.identity.get("quantized") != "int4":  # it refuses groups that end within a matrix
         import openvino
@@ -63,7 +65,9 @@ def latencies(
     comm: Communicator, paths: dict[str, str], folder: Path, model: str, rounds: int
 ) -> tuple[dict[Any, float], dict[str, int]]:
     """Return the median microseconds by (method, runtime, batch), and the bytes of files by method."""
-    sides, sizes, rng = dict[Any, Callable[[], Any]](), dict[str, int](), np.random.default_rng(0)
+    sides = dict[Any, Callable[[], Any]]()
+    sizes = dict[str, int]()
+    rng = np.random.default_rng(0)
     shape, dtype = ((TASKS[model].options["context"],), np.int64) if model == "gpt" else ((28, 28), np.uint8)
     for name, path in paths.items():
         calls, sizes[name] = runtimes(path, folder)
@@ -142,7 +146,8 @@ def main() -> None:
     if chosen.model == "gpt" and not chosen.text:
         parser.error("--model gpt needs --text")
     chosen.models.mkdir(exist_ok=True)
-    source, comm = smaller_models.data(chosen.models, chosen.model, chosen.text), hpcai.init()
+    source = smaller_models.data(chosen.models, chosen.model, chosen.text)
+    comm = hpcai.init()
     blas.limit_threads(1)
     names = ["dense", *(name for name in METHODS if name in chosen.methods.split(",") and name != "dense")]
     checkpoints = [smaller_models.models(chosen.models, chosen.model, source, seed, names) for seed in range(chosen.seeds)]

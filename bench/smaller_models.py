@@ -69,13 +69,15 @@ if not torch_pruning.is_installed():
 
 def data(folder: Path, model: str, text: str) -> str:
     """Return the name of the data: a text, or Fashion-MNIST, of which a part is written at the first call."""
-    images, path = TASKS[model].images, folder / "fashion.npz"
+    images = TASKS[model].images
+    path = folder / "fashion.npz"
     if model == "gpt":
         return f"text:{text}"
     if images == 60_000:
         return "fashion-mnist"
     if not path.exists():
-        whole, kept = sources.load("fashion-mnist", None), np.random.default_rng(0).permutation(60_000)[:images]
+        whole = sources.load("fashion-mnist", None)
+        kept = np.random.default_rng(0).permutation(60_000)[:images]
         x, x_test = (x.reshape(-1, 28, 28) for x in (whole.x_train[kept], whole.x_test))
         np.savez(path, x_train=x, y_train=whole.y_train[kept], x_test=x_test, y_test=whole.y_test)
     return f"npz:{path}"
@@ -92,7 +94,8 @@ def _trained(run: Path, model: str, source: str, **options: Any) -> str:
 
 def models(folder: Path, model: str, source: str, seed: int, names: Sequence[str]) -> dict[str, str]:
     """Return the checkpoints of these methods by name, after training what is not there yet. The first one is dense."""
-    task, paths = TASKS[model], dict[str, str]()
+    task = TASKS[model]
+    paths = dict[str, str]()
     half = task.options | {"seed": seed}
 
     def run(name: str) -> Path:
@@ -101,7 +104,8 @@ def models(folder: Path, model: str, source: str, seed: int, names: Sequence[str
     first = _trained(run("half"), model, source, **half, **task.sizes)
     for name in names:
         method = METHODS[name]
-        begin, output = first if method.after else paths["dense"], run(f"{name} at once")
+        begin = first if method.after else paths["dense"]
+        output = run(f"{name} at once")
         if method.shrink:
             if not output.exists():
                 method.shrink(begin, output, source)

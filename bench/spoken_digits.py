@@ -21,7 +21,9 @@ from scipy.fft import idct
 from scipy.optimize import linear_sum_assignment
 from sklearn.mixture import GaussianMixture
 
-SPEAKERS, TAKES, DIGITS = 6, 50, 10
+SPEAKERS = 6
+TAKES = 50
+DIGITS = 10
 RATE, HOP, BANDS = 8000, 200, 128
 """The wheel does not state its settings. These are torchaudio's defaults, with HTK's mel scale, at the recordings' rate."""
 
@@ -62,7 +64,9 @@ def sound_of(mfccs: np.ndarray) -> np.ndarray:
     phases = np.pi * np.arange(len(harmonics)) ** 2 / len(harmonics)  # spread the power over the period
     waves = amplitudes @ np.cos(2 * np.pi * harmonics[:, None] * period + phases[:, None])  # one period for each frame
     time = np.arange((len(mfccs) - 1) * HOP)
-    frame, later, position = time // HOP, time % HOP / HOP, time % len(period)
+    frame = time // HOP
+    later = time % HOP / HOP
+    position = time % len(period)
     sound = (1 - later) * waves[frame, position] + later * waves[frame + 1, position]
     return 0.9 * sound / np.abs(sound).max()
 

@@ -50,7 +50,8 @@ from hpcai.train.planning import from_options
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
-LR, MU = 0.01, 0.9
+LR = 0.01
+MU = 0.9
 ADAM_LR = 1e-3
 CHANNELS = {"cnn": "32,64", "resnet": "32,64,128"}
 """The models of images."""
@@ -60,7 +61,8 @@ LIMIT = "arithmetic limit"
 
 def main() -> None:
     """Compare, and print the table."""
-    arguments, comm = parser().parse_args(), hpcai.init()
+    arguments = parser().parse_args()
+    comm = hpcai.init()
     if arguments.device == "cpu":
         bind_to_core(comm)
     times, parts = compared(arguments, comm)
@@ -97,7 +99,8 @@ def compared(arguments: argparse.Namespace, comm: Communicator) -> tuple[dict[st
     options = chosen(arguments)
     x, y, dataset = random_batch(comm, arguments.batch, arguments.context if arguments.model == "gpt" else 0)
     if arguments.model in CHANNELS:
-        x, dataset = x.reshape(-1, 28, 28), dataset._replace(shape=(28, 28))
+        x = x.reshape(-1, 28, 28)
+        dataset = dataset._replace(shape=(28, 28))
 
     sides: dict[str, Callable[[], float]] = {}
     ours, parts = hpcai_side(options, comm, x, y, dataset)
@@ -167,8 +170,10 @@ def hpcai_side(
         spent[0] = perf_counter() - begin
 
     base.optimizer = base.optimizer._replace(update=timed)
-    count, xp = [0], namespace(replica.params)
-    x, y = to_library(x, xp), to_library(y, xp)
+    count = [0]
+    xp = namespace(replica.params)
+    x = to_library(x, xp)
+    y = to_library(y, xp)
 
     def step() -> float:
         assert options.lr is not None
@@ -191,15 +196,19 @@ def torch_sides(
     model = build_model(from_options.model(options), dataset)
     initial = {key: torch.from_numpy(value.copy()) for key, value in views(models.initialise(model, 0), model.layout).items()}
     if options.model in CHANNELS:
-        net, optimize = torch_images(torch, model, initial), momentum
+        net = torch_images(torch, model, initial)
+        optimize = momentum
     elif options.model == "mlp":
-        net, optimize = torch_mlp(torch, options, initial), momentum
+        net = torch_mlp(torch, options, initial)
+        optimize = momentum
     else:
-        net, optimize = torch_gpt(options, initial), adamw
+        net = torch_gpt(options, initial)
+        optimize = adamw
     where, name = ("cpu", "torch DDP over Gloo") if options.device == "cpu" else ("cuda", "torch")
     sides = {name: torch_step(torch, copy.deepcopy(net), comm, x, y, optimize, where)}
     if options.model in CHANNELS:
-        net, name = net.to(memory_format=torch.channels_last), f"{name}, channels last"
+        net = net.to(memory_format=torch.channels_last)
+        name = f"{name}, channels last"
         sides[name] = torch_step(torch, copy.deepcopy(net), comm, x, y, optimize, where)
     if "torch" not in against:
         sides.clear()
@@ -259,7 +268,8 @@ def torch_step(
     net = net.to(where)
     parallel = compiled(torch.nn.parallel.DistributedDataParallel(net) if where == "cpu" else net)
     optimizer = optimize(torch, net.parameters())
-    inputs, labels = torch.from_numpy(x).to(where), torch.from_numpy(y).reshape(-1).to(where)
+    inputs = torch.from_numpy(x).to(where)
+    labels = torch.from_numpy(y).reshape(-1).to(where)
 
     def step() -> float:
         optimizer.zero_grad()

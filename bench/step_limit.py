@@ -25,8 +25,11 @@ def operations(model: models.Model, x: Any) -> int:
     A convolution counts as a direct one, padding included, and causal attention as half of its squares. Nothing is computed
     twice, and the first layer computes no gradient of its input.
     """
-    params, total, is_first = models.per_layer(model, models.initialise(model, 0)), 0, True
-    samples, x = len(x), x[:1]
+    params = models.per_layer(model, models.initialise(model, 0))
+    total = 0
+    is_first = True
+    samples = len(x)
+    x = x[:1]
     for layer, weights, cache in zip(model.layers, params, models.caches(model), strict=True):
         x = layer.forward(weights, cache, x)
         if layer.matrix:

@@ -126,7 +126,8 @@ def link(comm: Communicator, choice: str, rate: str, data: str) -> dict[str, Any
     begun_with = begun(f"--data {data} {COMMON} --strategy {choice}", comm)
     steps(*begun_with, range(WARM))
     comm.barrier()
-    before, begin = sent_bytes(), perf_counter()
+    before = sent_bytes()
+    begin = perf_counter()
     steps(*begun_with, range(WARM, WARM + TIMED))
     seconds = np.array([perf_counter() - begin])
     comm.allreduce(seconds, "max")
@@ -143,7 +144,8 @@ def collect(out: Path, cells: Iterator[tuple[Any, ...]], names: tuple[str, ...],
     """Measure the cells that the file lacks, until the time is over."""
     import hpcai
 
-    comm, begin = hpcai.init(), perf_counter()
+    comm = hpcai.init()
+    begin = perf_counter()
     done = comm.on_root(lambda: [[record[name] for name in names] for record in read(out)])
     for cell in cells:
         if list(cell) in done:
@@ -184,9 +186,11 @@ def table(learned: list[dict[str, Any]], links: list[dict[str, Any]], target: fl
     over = "".join(f" {rate}: ms a step | MB a step | s to that loss |" for rate in rates)
     yield f"| `--strategy` | accuracy, % | against sync | steps to a test loss of {target} |{over}"
     yield "|---" * (4 + 3 * len(rates)) + "|"
-    known, plain = {(record["choice"], record["rate"]): record for record in links}, accuracy(learned, "sync")
+    known = {(record["choice"], record["rate"]): record for record in links}
+    plain = accuracy(learned, "sync")
     for choice in (choice for choice in CHOICES if any(record["choice"] == choice for record in learned)):
-        here, count = accuracy(learned, choice), to_target(learned, choice, target)
+        here = accuracy(learned, choice)
+        count = to_target(learned, choice, target)
         cells = [f"`{choice}`", f"{here:.2f}", f"{here - plain:+.2f}", "not reached" if count is None else f"{count:.0f}"]
         for timing in (known.get((choice, rate)) for rate in rates):
             step_s, step_bytes = (timing["step_s"], timing["step_bytes"]) if timing else (math.nan, math.nan)

@@ -44,9 +44,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.streaming", description=__doc__.splitlines()[0])
     parser.add_argument("--data", required=True, help="as of hpcai.train")
     parser.add_argument("--rounds", type=int, default=12)
-    arguments, comm = parser.parse_args(), hpcai.init()
+    arguments = parser.parse_args()
+    comm = hpcai.init()
     sides = {choice: stepping(comm, f"--data {arguments.data} {MODEL} --strategy {choice}") for choice in CHOICES}
-    waited, most = {choice: list[float]() for choice in CHOICES}, dict.fromkeys(CHOICES, 0)
+    waited = {choice: list[float]() for choice in CHOICES}
+    most = dict.fromkeys(CHOICES, 0)
     for turn in range(arguments.rounds):
         for choice, step in sides.items():
             comm.barrier()

@@ -49,7 +49,8 @@ print(imported - began, time.perf_counter() - imported, size, 1024 * resource.ge
 
 def write_table(path: Path, rows: int, numbers: int, texts: int) -> None:
     """Write a table whose last column is a regression target. Its texts have 10, 500 or as many values as rows."""
-    rng, count = np.random.default_rng(0), min(rows, 50_000)
+    rng = np.random.default_rng(0)
+    count = min(rows, 50_000)
     columns: list[np.ndarray] = [
         rng.normal(100, 30, count).round(4) if i % 3 else rng.integers(0, 5000, count) for i in range(numbers)
     ]
@@ -84,12 +85,14 @@ def compare_accuracy(folder: Path, scratch: Path) -> None:
 
     print("| table | rows | linear | MLP | hpcai | to the better |\n|---|---|---|---|---|---|")
     for table in json.loads((folder / "tables.json").read_text()):
-        spec, task = f"csv:{folder / table['file']}", table["task"]
+        spec = f"csv:{folder / table['file']}"
+        task = table["task"]
         data = sources.load(spec, None, table["label"], table["ignore"], task=task, impute="mean")
         linear = linear_model.LogisticRegression if data.classes else linear_model.Ridge
         mlp = neural_network.MLPClassifier if data.classes else neural_network.MLPRegressor
         options = {"label_column": table["label"], "ignore_columns": table["ignore"], "task": task, "impute": "mean"}
-        ours, theirs = [], []
+        ours = []
+        theirs = []
         with (
             warnings.catch_warnings(action="ignore"),
             contextlib.redirect_stdout(io.StringIO()),
@@ -101,7 +104,8 @@ def compare_accuracy(folder: Path, scratch: Path) -> None:
                 trained = hpcai.fit("mlp", spec, threads.alone(), **options, seed=seed, run_dir=scratch, checkpoint_steps=0)
                 ours.append(trained.summary["test_accuracy" if data.classes else "test_r2"])
         scores = theirs[0], statistics.mean(theirs[1:]), statistics.mean(ours)
-        rows, listed = len(data.x_train) + len(data.x_test), " | ".join(f"{score:.3f}" for score in scores)
+        rows = len(data.x_train) + len(data.x_test)
+        listed = " | ".join(f"{score:.3f}" for score in scores)
         print(f"| {Path(table['file']).stem} | {rows:,} | {listed} | {scores[2] - max(scores[:2]):+.3f} |", flush=True)
 
 

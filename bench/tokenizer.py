@@ -46,7 +46,8 @@ def train(ranks: int, cases: list[tuple[Path, int]]) -> tuple[float, float, list
     launcher = ["mpirun", *(["-bind-to", "core"] if ranks == 2 else []), "-n", str(ranks)] if ranks else []
     with tempfile.TemporaryDirectory() as folder:
         arguments = [str(word) for i, case in enumerate(cases) for word in (*case, f"{folder}/{i}")]
-        command, begin = [*launcher, sys.executable, "-c", OURS if ranks else THEIRS, *arguments], perf_counter()
+        command = [*launcher, sys.executable, "-c", OURS if ranks else THEIRS, *arguments]
+        begin = perf_counter()
         output = subprocess.check_output(command, env=os.environ | {"RAYON_NUM_THREADS": "2"})
         seconds = perf_counter() - begin
         models = [json.loads(Path(folder, str(i)).read_bytes())["model"] for i in range(len(cases))]

@@ -52,7 +52,8 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     dist.init_process_group("hpcai")
-    comm, gloo = hpcai.init(), dist.new_group(backend="gloo")
+    comm = hpcai.init()
+    gloo = dist.new_group(backend="gloo")
     if comm.rank == 0:
         print(f"{comm.size} ranks, one thread each, {arguments.blocks} blocks. {machine(comm)}\n")
     if arguments.only in (None, "calls"):
@@ -113,7 +114,8 @@ def step_of(net: Any, keep: bool = False, batch: int = BATCH) -> Callable[[], fl
     """A step of SGD with momentum on this rank's batch; returns the loss. keep: whether gradients are set to 0, not dropped."""
     optimizer = torch.optim.SGD(net.parameters(), 0.01, 0.9)
     source = torch.Generator().manual_seed(dist.get_rank())
-    x, y = torch.randn(batch, WIDTHS[0], generator=source), torch.randint(0, WIDTHS[-1], (batch,), generator=source)
+    x = torch.randn(batch, WIDTHS[0], generator=source)
+    y = torch.randint(0, WIDTHS[-1], (batch,), generator=source)
 
     def step() -> float:
         optimizer.zero_grad(set_to_none=not keep)
@@ -179,7 +181,8 @@ def ddp_sides(gloo: Any) -> Sides:
 
 def sharded(group: Any) -> Any:
     """FSDP2 with each linear layer as a unit."""
-    net, mesh = network(), DeviceMesh.from_group(group, "cpu")
+    net = network()
+    mesh = DeviceMesh.from_group(group, "cpu")
     for layer in net:
         if isinstance(layer, torch.nn.Linear):
             fully_shard(layer, mesh=mesh)
@@ -212,7 +215,8 @@ def overview(comm: Any, gloo: Any, blocks: int) -> None:
 
     def show(name: str, times: dict[str, list[float]]) -> None:
         symmetric = f"{ratio(times, 'gloo, views', 'hpcai, views'):.2f}" if "gloo, views" in times else ""
-        gloo_ms, share = 1e3 * statistics.median(times["gloo"]), ratio(times, "fake", "hpcai")
+        gloo_ms = 1e3 * statistics.median(times["gloo"])
+        share = ratio(times, "fake", "hpcai")
         if comm.rank == 0:
             print(
                 f"| {name} | {gloo_ms:.1f} ms | {ratio(times, 'gloo', 'hpcai'):.2f} | {symmetric} | {100 * share:.0f} % |",

@@ -13,14 +13,18 @@ def torch_gpt(options: Options, initial: dict[str, Any]) -> Any:
     from torch import nn
     from torch.nn import functional
 
-    width, heads = options.width, options.heads
+    width = options.width
+    heads = options.heads
 
     class Block(nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
-            self.qkv, self.out = nn.Linear(width, 3 * width), nn.Linear(width, width)
-            self.up, self.down = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+            self.norm1 = nn.LayerNorm(width)
+            self.norm2 = nn.LayerNorm(width)
+            self.qkv = nn.Linear(width, 3 * width)
+            self.out = nn.Linear(width, width)
+            self.up = nn.Linear(width, 4 * width)
+            self.down = nn.Linear(4 * width, width)
 
         def forward(self, x: Any) -> Any:
             batch, context, _ = x.shape
@@ -32,9 +36,11 @@ def torch_gpt(options: Options, initial: dict[str, Any]) -> Any:
     class Gpt(nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            self.token, self.position = nn.Embedding(256, width), nn.Parameter(torch.zeros(options.context, width))
+            self.token = nn.Embedding(256, width)
+            self.position = nn.Parameter(torch.zeros(options.context, width))
             self.blocks = nn.ModuleList([Block() for _ in range(options.layers)])
-            self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, 256, bias=False)
+            self.norm = nn.LayerNorm(width)
+            self.head = nn.Linear(width, 256, bias=False)
 
         def forward(self, x: Any) -> Any:
             hidden = self.token(x) + self.position

@@ -12,7 +12,8 @@ class Bucket:
     """What torch's communication hooks ask of a bucket of gradients: here one flat tensor with the matrices in it."""
 
     def __init__(self, flat: Any, side: int):
-        self.flat, self.side = flat, side
+        self.flat = flat
+        self.side = side
 
     def buffer(self) -> Any:
         """Return the flat tensor."""
@@ -39,7 +40,9 @@ def calls(torch: Any, gradient: np.ndarray, side: int, approximation_rank: int) 
     def bucket() -> Bucket:
         return Bucket(torch.from_numpy(gradient.copy()), side)
 
-    plain, halves, low = bucket(), bucket(), bucket()
+    plain = bucket()
+    halves = bucket()
+    low = bucket()
     state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=approximation_rank, start_powerSGD_iter=2)
     return {
         "torch Gloo, f32": lambda: torch.distributed.all_reduce(plain.flat),

@@ -33,7 +33,8 @@ def main() -> None:
     torch.set_num_threads(1)
     dist.init_process_group("hpcai")
     hvd.init()
-    comm, gloo = hpcai.init(), dist.new_group(backend="gloo")
+    comm = hpcai.init()
+    gloo = dist.new_group(backend="gloo")
     if comm.rank == 0:
         print(f"{comm.size} ranks, one thread each, {arguments.blocks} blocks. {machine(comm)}\n")
     sides = {
@@ -54,7 +55,8 @@ def step_of_horovod(compression: Any) -> Callable[[], float]:
         torch.optim.SGD(net.parameters(), 0.01, 0.9), named_parameters=net.named_parameters(), compression=compression
     )
     source = torch.Generator().manual_seed(hvd.rank())
-    x, y = torch.randn(BATCH, WIDTHS[0], generator=source), torch.randint(0, WIDTHS[-1], (BATCH,), generator=source)
+    x = torch.randn(BATCH, WIDTHS[0], generator=source)
+    y = torch.randint(0, WIDTHS[-1], (BATCH,), generator=source)
 
     def step() -> float:
         optimizer.zero_grad()

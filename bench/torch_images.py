@@ -42,7 +42,8 @@ def _module(nn: Any, layer: Layer, parameters: dict[str, Any], channels: int) ->
         return {"relu": nn.ReLU(inplace=True), "max_pool": nn.MaxPool2d(2), "reshape": nn.Flatten(), "global_avg_pool": mean}[
             layer.kind
         ]
-    weight, outputs = parameters["weight"], len(parameters["bias"])
+    weight = parameters["weight"]
+    outputs = len(parameters["bias"])
     if layer.kind == "conv2d":
         kernel = layer.settings["kernel"]
         weight = weight.reshape(kernel, kernel, -1, outputs).permute(3, 2, 0, 1)

@@ -35,7 +35,8 @@ WAYS = {
 }
 """What a job does, and whether malloc keeps what steps free."""
 
-STEPS, LIMIT_S = 3, 600
+STEPS = 3
+LIMIT_S = 600
 
 
 def main() -> None:
@@ -71,7 +72,8 @@ def started(number: int, turn: str, turns: int) -> subprocess.Popen[str]:
 def job(way: str, number: int, file: str, turns: int) -> None:
     """Make steps whenever it is this job's turn; rank 0 prints their times."""
     step, comm = step_of(way)
-    turn, times = np.memmap(file, np.int64, "r+"), []
+    turn = np.memmap(file, np.int64, "r+")
+    times = []
     for own_turn in range(number, turns * len(WAYS), len(WAYS)):
         while turn[0] != own_turn:
             time.sleep(0.002)

@@ -73,15 +73,20 @@ def _layers(checkpoint: weights.Weights) -> Network:
     from torch import nn
 
     names = [name.removesuffix(".weight") for name in checkpoint.arrays if name.endswith(".weight")]
-    parts, channels, pixels = list[Any](), 1, checkpoint.inputs["shape"][0]
+    parts = list[Any]()
+    channels = 1
+    pixels = checkpoint.inputs["shape"][0]
     for name in names:
         weight, bias = (torch.tensor(checkpoint.arrays[f"{name}.{key}"]) for key in ("weight", "bias"))
         if name.startswith("conv"):
             layer: Any = nn.Conv2d(channels, len(bias), 3, padding=1)
             weight = weight.reshape(3, 3, channels, -1).permute(3, 2, 0, 1)
-            more, channels, pixels = [nn.ReLU(), nn.MaxPool2d(2)], len(bias), pixels // 2
+            more = [nn.ReLU(), nn.MaxPool2d(2)]
+            channels = len(bias)
+            pixels = pixels // 2
         else:
-            layer, more = nn.Linear(*weight.shape), [nn.ReLU()]
+            layer = nn.Linear(*weight.shape)
+            more = [nn.ReLU()]
             if name == "linear1":  # pixels with all their channels become channels with all their pixels
                 parts.append(nn.Flatten())
                 weight = weight.reshape(pixels * pixels, channels, -1).transpose(0, 1).reshape(weight.shape)
@@ -109,7 +114,8 @@ def _blocks(checkpoint: weights.Weights) -> Network:
         def __init__(self, name: str) -> None:
             super().__init__()
             weight, bias = (checkpoint.arrays[f"{name}/attention/qkv.{key}"] for key in ("weight", "bias"))
-            self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
+            self.norm1 = nn.LayerNorm(width)
+            self.norm2 = nn.LayerNorm(width)
             self.q, self.k, self.v = (linear(weight[i].reshape(-1, width), bias[i].reshape(-1)) for i in range(3))
             self.out, self.down = (
                 linear(checkpoint.arrays[f"{name}/{key}.weight"].T, checkpoint.arrays[f"{name}/{key}.bias"])

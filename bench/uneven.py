@@ -68,7 +68,8 @@ def main() -> None:
         Pipeline.run, sharded.update = at_half_speed(Pipeline.run), at_half_speed(sharded.update)  # type: ignore[method-assign]
     flags = f"{COMMON} --batch {arguments.batch}"
     shares = balanced_shares(comm, flags, arguments.steps)
-    single, each = comm.split(comm.rank), arguments.batch // comm.size
+    single = comm.split(comm.rank)
+    each = arguments.batch // comm.size
     assert single is not None
     alone = begun(f"{COMMON} --batch {each}", single)
     sides = {"equal": begun(flags, comm), "auto": begun(f"{flags} --balance auto", comm)}
@@ -86,7 +87,8 @@ def main() -> None:
             times[name].append((perf_counter() - begin) / INNER)
         steps(*alone, at[:1])
         comm.barrier()
-        begin, count = perf_counter(), 0
+        begin = perf_counter()
+        count = 0
         while perf_counter() - begin < INNER * times["equal"][-1]:  # the same time on all ranks, since cores slow each other
             steps(*alone, at[:1])
             count += 1

@@ -22,7 +22,8 @@ TABLES = {"model": MODELS, "optimizer": OPTIMIZERS, "compress": CODECS, "strateg
 def rows() -> Iterator[tuple[str, str, str]]:
     """Yield a row for each option that names a choice, and one for each other option that needs the CPU."""
     for option, table in TABLES.items():
-        anywhere, by_reason = [], collections.defaultdict(list)
+        anywhere = []
+        by_reason = collections.defaultdict(list)
         for name, choice in table.items():
             names = by_reason[_reason(choice.requires)] if compatibility.needs_cpu(choice.requires) else anywhere
             names.append(f"`{name}`")

@@ -80,7 +80,8 @@ def escaped(text: str) -> str:
     >>> escaped("`a_` of x_ and *b*, (b, *shape)")
     '``a_`` of x\\\\_ and *b*, (b, \\\\*shape)'
     """
-    pieces, at = [], 0
+    pieces = []
+    at = 0
     for literal in _LITERAL.finditer(text):
         pieces += [_plain(text[at : literal.start()]), f"``{literal[1] or literal[2]}``"]
         at = literal.end()

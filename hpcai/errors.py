@@ -70,7 +70,9 @@ class SilentCorruption(HpcaiError):
 
     def __init__(self, message: str, ranks: tuple[int, ...] = (), hosts: tuple[str, ...] = (), certain: bool = False):
         super().__init__(message)
-        self.ranks, self.hosts, self.certain = ranks, hosts, certain
+        self.ranks = ranks
+        self.hosts = hosts
+        self.certain = certain
 
 
 class StallError(HpcaiError, RuntimeError):

@@ -62,13 +62,15 @@ def _write(comm: Communicator, pieces: Iterable[str]) -> str:
 
 def _questions(comm: Communicator) -> Iterator[str]:
     """Yield the lines of rank 0's standard input on all ranks, except empty lines. Collective."""
-    unread, ended = b"", False
+    unread = b""
+    ended = False
     while unread or not ended:
         if comm.rank == 0 and not unread:
             print("> ", end="", file=sys.stderr, flush=True)
         while b"\n" not in unread and not ended:
             more = comm.on_root(_read_input)
-            unread, ended = unread + (more or b""), more == b""
+            unread = unread + (more or b"")
+            ended = more == b""
         line, _, unread = unread.partition(b"\n")
         if question := line.decode(errors="replace").strip():
             yield question

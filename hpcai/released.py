@@ -21,7 +21,8 @@ REMOVED = "-"
 
 
 def _read_table() -> tuple[dict[str, str], dict[str, str]]:
-    moved, renamed = {}, {}
+    moved = {}
+    renamed = {}
     with open(os.path.join(os.path.dirname(__file__), "released.txt"), encoding="utf-8") as file:
         text = file.read()
     for block in text.replace("\n    ", ";").splitlines():
@@ -71,7 +72,8 @@ def old_attribute(module: str, name: str) -> Any:
 
 def _warn(message: str) -> None:
     """Warn at the line of the program that used the old name."""
-    frame, level = sys._getframe(), 1
+    frame = sys._getframe()
+    level = 1
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("hpcai", "importlib", "_frozen_importlib"):
         level += "_bootstrap" not in frame.f_code.co_filename  # warnings.warn does not count the import system's frames
         frame = frame.f_back

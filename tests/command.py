@@ -108,7 +108,8 @@ LAUNCHERS = re.compile(rb"mpirun|mpiexec|proxy|prterun")
 
 def descendants(pid):
     """Return the IDs of all living descendants of a process."""
-    pids, tasks = [], [pid]
+    pids = []
+    tasks = [pid]
     while tasks:
         task = tasks.pop()
         with contextlib.suppress(OSError):  # it has ended

@@ -67,7 +67,8 @@ def require_whole(report):
     """Fail where a test would be skipped although its package is installed: an extra lacks what the package imports."""
     match = HALF_INSTALLED.search(str(report.longrepr)) if report.skipped else None
     if match and match[1] != match[2]:
-        report.outcome, report.longrepr = "failed", match[0]
+        report.outcome = "failed"
+        report.longrepr = match[0]
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -127,7 +128,8 @@ def gpu_work_ends_with_its_test():
     yield
     if machine := sys.modules.get("tests.standin.simulated.machine"):
         machine.drain()
-        errors, machine.errors[:] = machine.errors[:], []
+        errors = machine.errors[:]
+        machine.errors[:] = []
         if errors:
             raise errors[0]
 

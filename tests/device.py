@@ -124,7 +124,8 @@ def copies() -> Iterator[list[Any]]:
 
     A real GPU does not count copies, so the list then stays empty.
     """
-    log, recorded = [] if REAL else library("cupy").copies.made, list[Any]()
+    log = [] if REAL else library("cupy").copies.made
+    recorded = list[Any]()
     before = len(log)
     yield recorded
     recorded += log[before:]

@@ -79,7 +79,8 @@ def runs(python, version):
 
 def same(archive, actual, expected):
     """End the program unless both lists have the same names."""
-    more, fewer = sorted(set(actual) - set(expected)), sorted(set(expected) - set(actual))
+    more = sorted(set(actual) - set(expected))
+    fewer = sorted(set(expected) - set(actual))
     if more or fewer:
         raise SystemExit(f"{archive} has unexpected files: {more}; and lacks: {fewer}")
 
@@ -204,7 +205,8 @@ def trained(output, also):
 
 def without_compiler(python, url, folder):
     """Install from a git URL. Check that a failing compiler gives a one-line warning, or a one-line error if kernels are required."""
-    tool, none = environment(python, folder), {"CXX": "/nonexistent/c++"}
+    tool = environment(python, folder)
+    none = {"CXX": "/nonexistent/c++"}
     install = (tool, "-m", "pip", "install", "--no-deps", "--no-cache-dir", url)
     output = run(*install, env=none | {"HPCAI_KERNELS": "required"}, fails=True)
     once(output, "hpcai: HPCAI_KERNELS=required, but the native kernels could not be built (Could not find")

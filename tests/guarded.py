@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-GUARD, MARK = 64, 0xA5
+GUARD = 64
+MARK = 0xA5
 
 
 FORMS = ("other dtype", "not contiguous", "not aligned")
@@ -34,7 +35,8 @@ class Guarded:
 
     def intact(self) -> bool:
         for raw, packed in self.buffers:
-            begin, nbytes = packed & 0xFFFFFFFF, packed >> 32
+            begin = packed & 0xFFFFFFFF
+            nbytes = packed >> 32
             if (raw[:begin] != MARK).any() or (raw[begin + nbytes :] != MARK).any():
                 return False
         return True
@@ -97,7 +99,8 @@ def overlapping(x: np.ndarray, y: np.ndarray) -> tuple[np.ndarray, np.ndarray] |
         return None
     raw = np.zeros(x.nbytes + y.nbytes + offset + 64, np.uint8)
     raw = raw[-raw.ctypes.data % 64 :]
-    first, second = raw[: x.nbytes].view(x.dtype).reshape(x.shape), raw[offset : offset + y.nbytes].view(y.dtype).reshape(y.shape)
+    first = raw[: x.nbytes].view(x.dtype).reshape(x.shape)
+    second = raw[offset : offset + y.nbytes].view(y.dtype).reshape(y.shape)
     first[...], second[...] = x, y
     return first, second
 

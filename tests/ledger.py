@@ -18,7 +18,9 @@ def keep(folder):
     """Make this process write its ledger into this folder."""
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"{LEDGER}{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
-    local_step, apply, completed = replicas._local_step, local_sgd._apply, Training.completed
+    local_step = replicas._local_step
+    apply = local_sgd._apply
+    completed = Training.completed
 
     def note(*words):
         os.write(file, (" ".join(map(str, words)) + "\n").encode())
@@ -46,7 +48,9 @@ def keep(folder):
         note("counted", run.progress.step, outcome.targets)
         completed(run, outcome)
 
-    replicas._local_step, local_sgd._apply, Training.completed = step, applied, counted
+    replicas._local_step = step
+    local_sgd._apply = applied
+    Training.completed = counted
 
 
 def wrong(folder, steps):

@@ -29,7 +29,8 @@ def leave(folder):
     """Make this process's ranks push marks, and log in `folder` into how many parts each step's batch was cut."""
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"parts-{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
-    push, end = ParameterWorker.push, Ledger.end
+    push = ParameterWorker.push
+    end = Ledger.end
 
     def add(params, grads, state, step, lr, scale):
         params[...] = np.rint(params + scale)  # the initial values are below 1/2
@@ -42,7 +43,8 @@ def leave(folder):
         end(ledger)
 
     parts.build_optimizer = lambda *arguments: Optimizer("sgd", lambda params: {}, add)
-    ParameterWorker.push, Ledger.end = marked, ended
+    ParameterWorker.push = marked
+    Ledger.end = ended
 
 
 def wrong(folder, run, steps):

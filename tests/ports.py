@@ -12,10 +12,12 @@ def free_ports(count):
     """Return distinct unused ports, outside the ephemeral range if possible."""
     first, last = map(int, EPHEMERAL_RANGE.read_text().split()) if EPHEMERAL_RANGE.exists() else (32768, 60999)
     ports = range(10_000, 1 << 16)
-    left, free = [port for port in ports if not first <= port <= last] or list(ports), []
+    left = [port for port in ports if not first <= port <= last] or list(ports)
+    free = []
     with contextlib.ExitStack() as stack:
         while len(free) < count:
-            port, probe = random.SystemRandom().choice(left), stack.enter_context(socket.socket())
+            port = random.SystemRandom().choice(left)
+            probe = stack.enter_context(socket.socket())
             with contextlib.suppress(OSError):
                 probe.bind(("127.0.0.1", port))
                 free.append(port)

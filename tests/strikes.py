@@ -49,7 +49,9 @@ def chosen(process, rng, count, training, spares, first=False):
 
 def kill(victims, train, rng):
     """SIGKILL them, at once or a moment apart."""
-    struck, beside, at = 0, 0, time.time()
+    struck = 0
+    beside = 0
+    at = time.time()
     for victim in victims:
         with contextlib.suppress(ProcessLookupError):  # the run has ended
             os.kill(victim, signal.SIGKILL)
@@ -61,7 +63,8 @@ def kill(victims, train, rng):
 
 def freeze(victims, train, rng, thaw_s):
     """SIGSTOP them, at once or a moment apart, and SIGCONT them after so many seconds, if that is not None."""
-    struck, at = [], time.time()
+    struck = []
+    at = time.time()
     for victim in victims:
         began = host.started(victim)
         with contextlib.suppress(ProcessLookupError):

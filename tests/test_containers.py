@@ -26,7 +26,8 @@ def items(schema):
     return {"type": "array", "items": schema}
 
 
-TEXT, COUNT = {"type": "string"}, {"type": "integer"}
+TEXT = {"type": "string"}
+COUNT = {"type": "integer"}
 QUANTITIES = {"type": "object", "additionalProperties": {"anyOf": [COUNT, TEXT]}}
 CONTAINER = fields(
     ["name"],

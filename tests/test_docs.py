@@ -309,7 +309,9 @@ def test_collectives_send_what_their_page_says(nodes, per_node, monkeypatch, cle
     import costs
 
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
-    size, nbytes, sent = nodes * per_node, 3 << 20, []
+    size = nodes * per_node
+    nbytes = 3 << 20
+    sent = []
 
     def send(transport, x, to, lane=0, plain=ThreadTransport.send):
         sent.append((transport.rank // per_node, x.nbytes if lane == 0 else 0))  # other lanes make the communicator
@@ -331,7 +333,8 @@ def test_reducers_send_what_their_page_says(size):
     for row in costs.COMPRESSIONS:
 
         def program(comm, choice=row.choice):
-            counting, x = Counting(comm), np.random.default_rng(comm.rank).standard_normal(n).astype(np.float32)
+            counting = Counting(comm)
+            x = np.random.default_rng(comm.rank).standard_normal(n).astype(np.float32)
             reducer = by_name(choice, size)
             reducer.reduce(x, counting, reducer.init(x))
             return sum(sent_bytes(call, size) for call in counting.calls)

@@ -36,7 +36,8 @@ def test_all_are_kept_unless_a_share_is_asked_for(items):
 
 def test_a_share_of_each_tests_cases_is_kept_and_of_tests_with_few_some(items, monkeypatch):
     monkeypatch.setenv("HPCAI_SHARE", "3")
-    kept, seeds = [], range(60)
+    kept = []
+    seeds = range(60)
     for seed in seeds:
         monkeypatch.setenv("HPCAI_SHARE_SEED", str(seed))
         selected = names(share.drawn(items))

@@ -69,7 +69,9 @@ def test_it_is_the_real_cupy(xp):
 
 
 def test_a_stream_sees_another_ones_work_only_after_an_event(xp):
-    x, writing, reading = zeros(xp), xp.cuda.Stream(non_blocking=True), xp.cuda.Stream(non_blocking=True)
+    x = zeros(xp)
+    writing = xp.cuda.Stream(non_blocking=True)
+    reading = xp.cuda.Stream(non_blocking=True)
     with writing:
         x += 1
         first = writing.record()
@@ -91,7 +93,8 @@ def test_the_default_stream_waits_for_blocking_streams(xp, non_blocking):
 
 
 def test_memory_that_is_freed_while_another_stream_uses_it_is_overwritten(xp):
-    side, out = xp.cuda.Stream(non_blocking=True), zeros(xp)
+    side = xp.cuda.Stream(non_blocking=True)
+    out = zeros(xp)
     with xp.cuda.using_allocator(xp.cuda.MemoryPool().malloc):
         x = zeros(xp)
         with side:
@@ -116,7 +119,8 @@ def test_arguments_of_other_types_are_refused(xp, kernels):
 
 
 def test_pinned_memory_is_copied_late_and_pageable_memory_at_once(xp):
-    x, stream = zeros(xp), xp.cuda.Stream(non_blocking=True)
+    x = zeros(xp)
+    stream = xp.cuda.Stream(non_blocking=True)
     for host, expected in ((np.ones(4, np.float32), 1), (pinned(xp, 1), 2)):
         x.data.copy_from_host_async(host.ctypes.data, 16, stream)
         host[:] = 2
@@ -138,7 +142,8 @@ def test_freeing_waits_for_all_streams(xp):
 
 
 def test_an_event_has_a_time_only_when_it_is_done(xp):
-    start, end = xp.cuda.Event(), xp.cuda.Event()
+    start = xp.cuda.Event()
+    end = xp.cuda.Event()
     start.record()
     end.record()
     with pytest.raises(xp.cuda.runtime.CUDARuntimeError, match="cudaErrorNotReady"):
@@ -164,7 +169,8 @@ def test_shuffled_streams_are_early_with_some_seeds_and_late_with_others(xp):
 @pytest.mark.parametrize("side, inside, outside", [("end", 4, 5), ("begin", 0, -1)])
 def test_a_read_beside_a_guarded_array_is_an_error(xp, kernels, side, inside, outside):
     with device.guarded(side, alignment=4):
-        x, out = xp.asarray(np.arange(5, dtype=np.float32)), zeros(xp)
+        x = xp.asarray(np.arange(5, dtype=np.float32))
+        out = zeros(xp)
     kernels("read_at", out, x, inside)
     assert out.get()[0] == inside
     kernels("read_at", out, x, outside)
@@ -172,7 +178,8 @@ def test_a_read_beside_a_guarded_array_is_an_error(xp, kernels, side, inside, ou
 
 
 def test_a_read_beyond_a_placed_array_is_an_error():
-    module, x = emulator.compiled_text(KERNELS), launched.placed(np.ones(7, np.float32), 1)
+    module = emulator.compiled_text(KERNELS)
+    x = launched.placed(np.ones(7, np.float32), 1)
     module.launch("read_at", 1, 1, [x, x, 6])
     with pytest.raises(RuntimeError, match="outside of its arrays"):
         module.launch("read_at", 1, 1, [x, x, 7])
@@ -184,7 +191,8 @@ def test_a_kernel_follows_pointers_but_not_to_another_gpu_without_peer_access(xp
     with xp.cuda.Device(1) as other:
         x = xp.full(4, 7, np.float32)
         other.synchronize()
-    out, table = zeros(xp), xp.asarray(np.array([x.data.ptr], np.uint64))
+    out = zeros(xp)
+    table = xp.asarray(np.array([x.data.ptr], np.uint64))
     kernels("read_through", out, table)
     assert_fails(xp, "outside of its arrays")
     xp.cuda.runtime.deviceEnablePeerAccess(1)

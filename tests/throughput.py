@@ -39,7 +39,9 @@ def main():
     parser.add_argument("--kills", type=int, default=SPARES)
     parser.add_argument("--between", type=float, default=2.0, help="seconds before each")
     parser.add_argument("--rounds", type=int, default=2)
-    chosen, rng, folder = parser.parse_args(), random.Random(0), owned.folder("throughput")
+    chosen = parser.parse_args()
+    rng = random.Random(0)
+    folder = owned.folder("throughput")
     for _ in range(chosen.rounds):
         without, with_them = (seconds(folder, chosen.steps, kills, chosen.between, rng) for kills in (0, chosen.kills))
         cost_s = (with_them - without) / chosen.kills

@@ -55,7 +55,9 @@ from tests.verdicts import (
 FLAGS = ["--hidden", "48", "--activation", "gelu", "--batch", "64", "--lr", "3e-4", "--compress-smallest", "1"]
 """With ReLU one unit hardly learns, and whether its residual revives it is a matter of rounding: 0.1 to 0.6 % of the loss."""
 
-LIMIT_S, STEPS, STEPS_FROZEN = 300, 2500, 400
+LIMIT_S = 300
+STEPS = 2500
+STEPS_FROZEN = 400
 
 
 REPLICAS = [("--strategy", "diloco:50"), ("--strategy", "diloco:50", "--fragments", "5"), ("--strategy", "local:10")]
@@ -111,7 +113,8 @@ def attempt(drawn, folder, rng, spread, steps, first=False):
     for old in (run, folder / LEDGERS, folder / MARKS):
         shutil.rmtree(old, ignore_errors=True)
     process = begun(drawn, folder, run, steps)
-    began, struck = time.monotonic(), []
+    began = time.monotonic()
+    struck = []
     try:
         while not drawn.starting and not under_way(run / "metrics.jsonl", drawn.early) and process.poll() is None:
             time.sleep(0.005)
@@ -172,7 +175,8 @@ def strike(process, rng, drawn, count, number, first):
 
 def left_behind(struck):
     """Return the processes that were frozen and live when the launcher has ended."""
-    end, victims = time.monotonic() + 2, [victim for hit in struck for victim in hit.victims]
+    end = time.monotonic() + 2
+    victims = [victim for hit in struck for victim in hit.victims]
     while any(map(strikes.state, victims)) and time.monotonic() < end:
         time.sleep(0.05)
     return [(pid, strikes.state((pid, began))) for pid, began in victims if strikes.state((pid, began))]
@@ -221,13 +225,17 @@ def main():
         PER_NODE[:] = filter(None, PER_NODE)
     if arguments.replicas:
         KINDS[:] = REPLICAS
-    rng, outcomes, spreads = random.Random(arguments.seed), Counter(), {}
+    rng = random.Random(arguments.seed)
+    outcomes = Counter()
+    spreads = {}
     took = {"shrink": [], "spares": [], "grow": []}
     target, drawing = (arguments.freeze, draw_freezes) if arguments.freeze else (arguments.kills, draw)
     if arguments.cut:
-        target, drawing = arguments.cut, draw_cuts
+        target = arguments.cut
+        drawing = draw_cuts
     steps = arguments.steps or (STEPS_FROZEN if arguments.freeze else STEPS)
-    struck, until = 0, time.monotonic() + 60 * arguments.minutes
+    struck = 0
+    until = time.monotonic() + 60 * arguments.minutes
     folder = owned.folder("torture")
     while struck < target and time.monotonic() < until:
         drawn = drawing(rng, arguments.apart, arguments.upon)

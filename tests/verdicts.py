@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from tests import ledger, marks, witness
 
-RANKS, SPARES, SLOW_S = 4, 3, 3.0
+RANKS = 4
+SPARES = 3
+SLOW_S = 3.0
 LEDGERS = "ledgers"
 """The folder for the logs of diverging replicas (ledger.py), beside the run's folder."""
 MARKS = "marks"
@@ -20,13 +22,17 @@ STUCK = re.compile(r"the (recovery from a failure|start of new ranks) did not en
 with spare ranks.
 """
 STUCK_RUNS = 50
-STUCK_ENDED, UPON = "ended: MPI did not get over it", "struck upon a recovery"
-LOST, NOBODY, SINGLE_RANK = "share of the optimizer state is lost", "all training ranks have ended", "a single rank is left"
+STUCK_ENDED = "ended: MPI did not get over it"
+UPON = "struck upon a recovery"
+LOST = "share of the optimizer state is lost"
+NOBODY = "all training ranks have ended"
+SINGLE_RANK = "a single rank is left"
 ENDED = re.compile(r"process (\d+) is frozen and .*; it is ended")
 """Ranks that trained, that waited, or that were just about to train, which no recovery lists."""
 ABORTED = re.compile(r":0*(\d+)\] .*I have been reported dead by someone else")
 """Ranks of which a connection was cut, as Open MPI says it."""
-STALLED_TWICE, START = "ranks stalled twice after step", re.compile(r"StallError: (MPI did not start|rank \d+ waited)")
+STALLED_TWICE = "ranks stalled twice after step"
+START = re.compile(r"StallError: (MPI did not start|rank \d+ waited)")
 
 
 class Drawn(NamedTuple):
@@ -61,7 +67,8 @@ class Outcome(NamedTuple):
 
 
 def judged(drawn, code, struck, run, stderr, spread):
-    hit, last = sum(strike.struck for strike in struck), log_tail(stderr)
+    hit = sum(strike.struck for strike in struck)
+    last = log_tail(stderr)
     finished = (run / "summary.json").exists()
     if code in (85, -signal.SIGKILL) and STUCK.search(stderr):  # the launcher may not get over it either, and is killed then
         return Outcome(f"{STUCK_ENDED} ({UPON if drawn.upon else drawn.replacement})", hit, [], last)
@@ -124,13 +131,15 @@ def wrong_metrics(path, steps):
     expected = list(range(1, steps + 1))
     if logged == expected:
         return ""
-    lacking, twice = sorted(set(expected) - set(logged)), sorted(step for step, count in Counter(logged).items() if count > 1)
+    lacking = sorted(set(expected) - set(logged))
+    twice = sorted(step for step, count in Counter(logged).items() if count > 1)
     return f"metrics lack {lacking[:9]}, have twice {twice[:9]}, in order: {logged == sorted(logged)}"
 
 
 def wrong_size(drawn, struck, summary, stderr):
     """Describe an unexpected number of ranks at the end of a run that survived all strikes; "" if it is right."""
-    frozen, ended = drawn.thaws is not None or drawn.cuts, ABORTED if drawn.cuts else ENDED
+    frozen = drawn.thaws is not None or drawn.cuts
+    ended = ABORTED if drawn.cuts else ENDED
     lost = (
         sum(len(recovery["lost"]) for recovery in summary.get("recoveries", []))
         if frozen

@@ -38,7 +38,8 @@ def watch():
         ledger.keep(Path(folder))
     if folder := os.environ.get("MARKS"):
         marks.leave(Path(folder))
-    finish, grow = loop.finish, MpiTransport.grow
+    finish = loop.finish
+    grow = MpiTransport.grow
 
     def finished(run):
         testify(run)
@@ -47,7 +48,8 @@ def watch():
     def grown(transport, count, command):
         return grow(transport, count, [command[0], "-m", "tests.witness", *command[2:]])
 
-    loop.finish, MpiTransport.grow = finished, grown
+    loop.finish = finished
+    MpiTransport.grow = grown
 
 
 if __name__ == "__main__":

@@ -159,7 +159,8 @@ class HostSurvey:
 
     def _gpu_paths(self) -> str:
         """Describe how hpcai moves GPU arrays between these ranks; empty on CPUs and on one rank."""
-        comm, xp = self.comm, self.mpi.xp
+        comm = self.comm
+        xp = self.mpi.xp
         if xp is np or comm.size == 1:
             return ""
         transfers = device_of(comm, xp)

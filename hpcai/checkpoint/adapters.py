@@ -137,7 +137,8 @@ def _add_terms(into: Array, target: FlatLayout, by_name: Mapping[str, Array], st
     scale = stored.alpha / stored.rank
     for name, shape, box, start in target.parts:
         layer, _, key = name.rpartition(".")
-        left, right = by_name.get(f"{layer}.lora_left"), by_name.get(f"{layer}.lora_right")
+        left = by_name.get(f"{layer}.lora_left")
+        right = by_name.get(f"{layer}.lora_right")
         if key != "weight" or left is None:
             continue
         if right is None or left.shape[:-1] != shape[:-1] or right.shape != (left.shape[-1], shape[-1]):

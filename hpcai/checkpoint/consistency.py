@@ -35,7 +35,8 @@ def check(fields: dict[str, Any], name: str) -> None:
 
     name: the checkpoint's. Raises: SchemaError.
     """
-    meta, layouts = fields["meta"], fields["layouts"]
+    meta = fields["meta"]
+    layouts = fields["layouts"]
     step = fields["step"]
     if naming.in_order([name]) and name != naming.name_of(step):
         raise SchemaError(f"is {step}, in a checkpoint that is called {name}", "step")
@@ -88,7 +89,8 @@ def check_shards(manifest: Manifest) -> None:
 def files(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
     """Return what is wrong with the shards' files; empty if they match the manifest. sizes: bytes by name (`Store.files`)."""
     for shard in shards:
-        file, expected = shard.file, shard.nbytes
+        file = shard.file
+        expected = shard.nbytes
         size = sizes.get(file)
         if size is None:
             return f"{file} is missing"
@@ -120,7 +122,8 @@ def _mesh(meta: dict[str, Any], layouts: int) -> None:
     for field, count in (("layouts", layouts), ("meta.counters", len(meta["counters"]))):
         if count != mesh["tp"] * mesh["pp"]:
             raise SchemaError(f"has {count}, where the mesh has {mesh['tp']} x {mesh['pp']} places", field)
-    end, cut = 0, meta.get("cut") or []
+    end = 0
+    cut = meta.get("cut") or []
     for i, (start, stop) in enumerate(cut):
         if start != end or stop <= start:
             raise SchemaError(f"is {[start, stop]}; expected layers from {end} on", f"meta.cut[{i}]")
@@ -217,7 +220,8 @@ def _copies(spans: Sequence[ArraySpan], ranks: int) -> int:
     numbers = [copies for span in spans for copies in span.copies]
     if not numbers:
         return 1
-    array, layout = spans[0].array, spans[0].layout
+    array = spans[0].array
+    layout = spans[0].layout
     count = 1 + max(copies[-1] for copies in numbers)
     listed = sum(map(len, numbers))  # several shards may have parts of a node's copy
     fits = count <= min(listed, ranks) if array == "residual" else count == listed == ranks
@@ -229,7 +233,8 @@ def _copies(spans: Sequence[ArraySpan], ranks: int) -> int:
 
 def _elements(spans: Sequence[ArraySpan], copies: int, size: int) -> None:
     """Check that all copies of one array have equally many elements, and all of a layout of this size unless it is partial."""
-    array, layout = spans[0].array, spans[0].layout
+    array = spans[0].array
+    layout = spans[0].layout
     elements = sum(span.elements for span in spans)
     end = max(span.stop for span in spans)
     if array.startswith(WITHOUT_LAYOUT):

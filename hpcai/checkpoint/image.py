@@ -110,7 +110,8 @@ class ShardImage(NamedTuple):
 
     def sparse(self) -> ShardImage:
         """Return an image of the same runs in other memory, in which runs that are mostly 0 have a bitmask."""
-        runs, contents = [], []
+        runs = []
+        contents = []
         for run in self.plan.runs:
             dense = self.memory[run.at : run.at + run.nbytes]
             content, nonzero = shards.packed(dense.view(run.dtype)) or (dense, None)

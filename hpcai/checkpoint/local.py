@@ -78,7 +78,8 @@ class LocalStore:
 
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Write the manifest, sync, and rename. The same sync of the folder hides superseded checkpoints; returns their names."""
-        staging, path = self._staging(name), self.folder / name
+        staging = self._staging(name)
+        path = self.folder / name
         self._write_over_spare(name, MANIFEST, memoryview(manifest))
         _sync_folder(staging)
         replaced = self.folder / f".replaced-{name}" if os.path.lexists(path) else None
@@ -157,7 +158,8 @@ class LocalStore:
             self.folder.rmdir()
 
     def _write_over_spare(self, name: str, file: str, content: memoryview) -> None:
-        path, spare = self._staging(name) / file, self._spare / file
+        path = self._staging(name) / file
+        spare = self._spare / file
         with contextlib.suppress(OSError):
             status = spare.lstat()
             if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:  # with more links it is somebody's backup too
@@ -166,7 +168,8 @@ class LocalStore:
 
     def _drop(self, name: str) -> None:
         """Move a checkpoint to the spare folder. If it has files of other programs, delete only hpcai's files instead."""
-        path, files = self.folder / name, self.files(name)
+        path = self.folder / name
+        files = self.files(name)
         ours = [file for file in files if OWN_FILES.fullmatch(file)]
         if len(ours) == len(files):
             with contextlib.suppress(OSError):  # the spare files may be another user's, who lets nobody delete them
@@ -248,7 +251,8 @@ def _write_synced(path: Path, content: memoryview) -> None:
 
 def _write_direct(handle: int, content: memoryview) -> int:
     """Write past the page cache, and return the bytes written: 0 if memory or file system do not allow direct writes."""
-    direct, done = getattr(os, "O_DIRECT", 0), 0
+    direct = getattr(os, "O_DIRECT", 0)
+    done = 0
     try:
         fcntl.fcntl(handle, fcntl.F_SETFL, direct)
         while done < len(content) and done % ALIGNED == 0:

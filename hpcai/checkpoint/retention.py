@@ -52,7 +52,8 @@ class Retention:
         failed: (rank, reason) for each rank that could not write.
         Raises: CheckpointError, after a warning.
         """
-        name, meta = naming.name_of(manifest.step), manifest.meta
+        name = naming.name_of(manifest.step)
+        meta = manifest.meta
         try:
             if failed:
                 others = f" (and {counted(len(failed) - 1, 'more rank')})" if len(failed) > 1 else ""

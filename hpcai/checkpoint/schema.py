@@ -36,7 +36,8 @@ class SchemaError(ValueError):
 
     def __init__(self, problem: str, field: str = ""):
         super().__init__(f"{field.lstrip('.')} {problem}".lstrip())
-        self.problem, self.field = problem, field
+        self.problem = problem
+        self.field = field
 
     def within(self, outer: str) -> SchemaError:
         """Return the same error for a value that lies within the field `outer`."""
@@ -51,7 +52,8 @@ def check(schema: dict[str, Any]) -> Check:
 
 def depth(value: Any, limit: int = MAX_DEPTH) -> int:
     """Return how deep arrays and objects are nested, looking no deeper than limit + 1."""
-    level, deep = [value], 0
+    level = [value]
+    deep = 0
     while deep <= limit and (level := [element for element in level if isinstance(element, (list, dict))]):
         deep += 1
         level = [inner for element in level for inner in (element.values() if isinstance(element, dict) else element)]
@@ -98,7 +100,8 @@ def _compiled(schema: dict[str, Any], root: dict[str, Any], definitions: dict[st
 def _quick(schema: dict[str, Any], checks: list[Check]) -> Check:
     """Return one check that runs all checks. The commonest rules, which a manifest needs thousands of times, take one call."""
     if schema.get("type") == "integer" and schema.keys() <= {"type", "minimum", "maximum"}:
-        low, high = schema.get("minimum", -math.inf), schema.get("maximum", math.inf)
+        low = schema.get("minimum", -math.inf)
+        high = schema.get("maximum", math.inf)
         return lambda value: None if type(value) is int and low <= value <= high else _every(checks, value)
     if schema.get("type") == "string" and schema.keys() <= {"type", "pattern", "description"}:
         whole = _whole(schema.get("pattern", "^(?s:.)*$")).fullmatch
@@ -133,7 +136,8 @@ def _referred(reference: str, root: dict[str, Any], definitions: dict[str, Check
 
 def _typed(names: str | list[str]) -> Check:
     allowed = [names] if isinstance(names, str) else names
-    kinds, expected = [_TYPES[name] for name in allowed], " or ".join(_PLAIN.get(name, name) for name in allowed)
+    kinds = [_TYPES[name] for name in allowed]
+    expected = " or ".join(_PLAIN.get(name, name) for name in allowed)
     only = kinds[0]
 
     def check_value(value: Any) -> None:

@@ -80,7 +80,8 @@ class StoredRun(NamedTuple):
     @property
     def nbytes(self) -> int:
         """The run's bytes in the file."""
-        size, each = self.stop - self.start, itemsize(self.dtype)
+        size = self.stop - self.start
+        each = itemsize(self.dtype)
         return size * each if self.nonzero is None else nbytes(size, each, self.nonzero)
 
 
@@ -190,7 +191,8 @@ def packed(values: Array) -> tuple[Array, int] | None:
     size = nbytes(values.size, values.itemsize, count)
     if size > MAX_SPARSE_FRACTION * values.nbytes:
         return None
-    content, bits = np.zeros(size, np.uint8), np.packbits(nonzero, bitorder="little")
+    content = np.zeros(size, np.uint8)
+    bits = np.packbits(nonzero, bitorder="little")
     kept = count * values.itemsize
     content[:kept] = values[nonzero].view(np.uint8)
     content[kept : kept + bits.size] = bits

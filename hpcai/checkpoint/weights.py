@@ -66,7 +66,8 @@ def read(path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, A
     Raises: CheckpointError.
     """
     reader = finding.newest(path).fetch()
-    meta, arrays = completed(reader.meta, reader.path), arrays_of(reader)
+    meta = completed(reader.meta, reader.path)
+    arrays = arrays_of(reader)
     parents = reader.record.parents
     ranges = (meta.get("strategy") or {}).get("ranges", {})
     identity = adapters.merged_identity(reader) if reader.described.adapters else meta["identity"]
@@ -86,7 +87,8 @@ def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
 
 def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
     """Return the levels of quantized parameters by name, of a checkpoint's flat array `levels`."""
-    arrays, at = dict[str, Array](), 0
+    arrays = dict[str, Array]()
+    at = 0
     for name, shape, dtype in meta.get("levels", []):
         stop = at + consistency.level_bytes(shape, dtype)
         arrays[name] = (levels[at:stop] if dtype == "int8" else _unpack_int4(levels[at:stop], prod(shape))).reshape(shape)

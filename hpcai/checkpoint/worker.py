@@ -14,7 +14,9 @@ class WriteTask:
 
     def __init__(self, function: Callable[[], Any], then: Callable[[WriteTask], None] = lambda task: None):
         self.result: Any = None
-        self.failure, self.function, self.then = "", function, then
+        self.failure = ""
+        self.function = function
+        self.then = then
         self._finished = threading.Event()
 
     @classmethod

@@ -66,7 +66,8 @@ class CheckpointWriter:
                 sparse: whether runs that are mostly 0 get a bitmask.
         Raises: CheckpointError, on all ranks.
         """
-        store, name = self.retention.store, naming.name_of(manifest.step)
+        store = self.retention.store
+        name = naming.name_of(manifest.step)
         self.prepare(runs)
         self.copy(runs)
         self.comm.barrier()

@@ -32,7 +32,8 @@ SIZES_ADVICE = "set HPCAI_PROGRAM_SIZES to the number of ranks of each program, 
 
 def of_job(MPI: Any) -> contextlib.AbstractContextManager[None]:
     """Return the deadline for all ranks of the job to call `hpcai.init()`."""
-    found, advice = list[Program](), "If they run another program, call hpcai.init(program=NAME) or hpcai.init(comm)"
+    found = list[Program]()
+    advice = "If they run another program, call hpcai.init(program=NAME) or hpcai.init(comm)"
     if MPI.COMM_WORLD.size > 1 and (MPI.COMM_WORLD.rank < 2 or MPI.COMM_WORLD.Get_attr(MPI.APPNUM)):  # the rest start faster
         with contextlib.suppress(UsageError):
             found = programs.visible(MPI) or []
@@ -51,7 +52,8 @@ def of_program(MPI: Any, program: Program, name: str) -> contextlib.AbstractCont
     advice = "Each of them must call it"
     if by_name:
         advice = f"srun does not tell programs apart: call it in all programs, or {SIZES_ADVICE}"
-    turn, call = program.ranks.index(MPI.COMM_WORLD.rank), f"hpcai.init(program={name!r})"
+    turn = program.ranks.index(MPI.COMM_WORLD.rank)
+    call = f"hpcai.init(program={name!r})"
     return _deadline(MPI, turn, len(program.ranks), call, "the job" if by_name else "this program", advice, by_name)
 
 
@@ -63,7 +65,8 @@ def of_communicator(MPI: Any, comm: Any) -> contextlib.AbstractContextManager[No
 
 def of_programs(MPI: Any) -> contextlib.AbstractContextManager[None]:
     """Return the deadline for learning the job's programs from other ranks."""
-    world, advice = MPI.COMM_WORLD, f"The launcher does not show the job's programs on this node: {SIZES_ADVICE}"
+    world = MPI.COMM_WORLD
+    advice = f"The launcher does not show the job's programs on this node: {SIZES_ADVICE}"
     return _deadline(MPI, world.rank, world.size, "hpcai.init(program=...)", "the job", advice, True)
 
 
@@ -85,7 +88,8 @@ def _deadline(MPI: Any, turn: int, size: int, call: str, whose: str, advice: str
     if size == 1:
         yield
         return
-    limit_s, rank = max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s()), MPI.COMM_WORLD.rank
+    limit_s = max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s())
+    rank = MPI.COMM_WORLD.rank
     warning_s = EARLY_WARNING_S if early else max(EARLY_WARNING_S, timeouts.warning_s())
     waits = f"for the {counted(size, 'rank')} of {whose}"
     warning = f"rank {rank} has waited {warning_s:g} s in {call} {waits}. {advice}. The job ends after {limit_s:g} s."
@@ -94,7 +98,8 @@ def _deadline(MPI: Any, turn: int, size: int, call: str, whose: str, advice: str
         f"them the program never called hpcai.init. {advice}; $HPCAI_TIMEOUT_S sets the limit\n"
     )
     timer = threading.Timer(warning_s, log.notice, [warning])
-    timer.daemon, timer.name = True, "hpcai warn"
+    timer.daemon = True
+    timer.name = "hpcai warn"
     if turn < 2:
         timer.start()
     try:

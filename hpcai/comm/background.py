@@ -91,7 +91,8 @@ class Background:
         try:
             with self._idle:
                 self._idle.wait_for(lambda: self._pending == 0)
-                error, self._error = self._error, None
+                error = self._error
+                self._error = None
                 self._free_caller()
             self._side.join()
         except BaseException as interrupt:
@@ -116,7 +117,8 @@ class Background:
             return
         with self._idle:
             if not self._idle.wait_for(lambda: self._pending == 0, ABANDON_TIMEOUT_S):
-                self._error, self.abandoned = self._error or error, error
+                self._error = self._error or error
+                self.abandoned = error
                 return
             self._error = None
             self._free_caller()
@@ -209,7 +211,8 @@ class Deferred:
 
     def wait(self) -> None:
         """Run the calls."""
-        calls, self._calls = self._calls, []
+        calls = self._calls
+        self._calls = []
         for call, arguments in calls:
             call(*arguments)
 
@@ -235,7 +238,9 @@ class Request:
     """
 
     def __init__(self, carrier: Background | Deferred, call: Callable[..., Any], *arguments: Any):
-        self._carrier, self._outcome, self._error = carrier, list[Any](), list[BaseException]()
+        self._carrier = carrier
+        self._outcome = list[Any]()
+        self._error = list[BaseException]()
         carrier.start(self._make, call, arguments)
 
     def _make(self, call: Callable[..., Any], arguments: tuple[Any, ...]) -> None:

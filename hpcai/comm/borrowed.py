@@ -11,7 +11,8 @@ class BorrowedRequest:
     """Wraps a request on a view, and gives the array back to its library when the request is seen to have ended."""
 
     def __init__(self, request: Any, borrowed: Borrowed):
-        self._request, self._borrowed = request, borrowed
+        self._request = request
+        self._borrowed = borrowed
 
     def done(self) -> bool:
         """Return whether the request has ended."""

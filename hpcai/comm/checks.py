@@ -62,7 +62,8 @@ FIELDS = ("valid", "kind", "count", "dtype", "operation", "choice", "shape", "al
 FAST_PATH_DTYPES = "?bBhHiIlLqQefdFD"
 """The dtypes, as numpy's type characters, that may take the fast path in addition to bf16 (kernels/cpu/node/python.cpp)."""
 
-SHAPE_FACTOR, SHAPE_BITS = 1000003, 61
+SHAPE_FACTOR = 1000003
+SHAPE_BITS = 61
 OFFSET_BITS = 40
 """A symmetric array has fewer than 2**40 bytes."""
 

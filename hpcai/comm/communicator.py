@@ -107,7 +107,8 @@ class Communicator:
         `parent`; default: its count of splits.
         """
         self.transport = transport = wire
-        self.rank, self.size = transport.rank, transport.size
+        self.rank = transport.rank
+        self.size = transport.size
         self._calls = self._splits = 0
         self._memory: node.Node | None = None
         self._runner: Runner | None = None

@@ -68,7 +68,8 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
     """
     if algorithm == "mpi":
         return [0, 0, 0, 0, 0, 1, nbytes]
-    layout, call = shape.layout(), _sum_of(nbytes)
+    layout = shape.layout()
+    call = _sum_of(nbytes)
     work = counter.work_of(table.build(layout, 0, call, algorithm, WHOLE_CHUNKS))
     rails = table.rails(layout, call, algorithm)  # they share the node's link
     return terms_of(work, rails * work.sent_bytes)

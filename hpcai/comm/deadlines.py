@@ -58,8 +58,10 @@ def collective_deadline(activity: str, code: int, limit_s: float | None = None) 
     process exits with `code`; that second period is at least MIN_START_TIMEOUT_S, since other ranks may be loading programs.
     `activity` names the body in messages.
     """
-    finished, limit_s = threading.Event(), timeouts.timeout_s() if limit_s is None else limit_s
-    total_s, waiting_thread = limit_s + max(limit_s, MIN_START_TIMEOUT_S), threading.get_ident()
+    finished = threading.Event()
+    limit_s = timeouts.timeout_s() if limit_s is None else limit_s
+    total_s = limit_s + max(limit_s, MIN_START_TIMEOUT_S)
+    waiting_thread = threading.get_ident()
 
     def enforce() -> None:
         if finished.wait(limit_s):
@@ -114,7 +116,8 @@ def kill_launcher_later() -> None:
     The launcher waits for ever for a node that has become unreachable. The process also removes the launcher's folder, which
     would make the next launcher with the same pid fail.
     """
-    parent, name = os.getppid(), host.name(os.getppid())
+    parent = os.getppid()
+    name = host.name(os.getppid())
     if not name.startswith(("prterun", "prted", "mpirun", "mpiexec")) or "Open MPI" not in library.name():
         return
     script = (

@@ -62,8 +62,11 @@ class CallGuard:
         """owner: by default the thread that makes the communicator."""
         self.owner = owner or background.acting_for(threading.current_thread())
         self.ident = 0 if self.owner in _callers else self.owner.ident
-        self.thread, self._ranks_are_threads = 0, ranks_are_threads
-        self.native, self.inside, self.closed = native, "", ""
+        self.thread = 0
+        self._ranks_are_threads = ranks_are_threads
+        self.native = native
+        self.inside = ""
+        self.closed = ""
         self._agreed = 0
         self._lender: threading.Thread | None = None
         self._open()
@@ -73,7 +76,8 @@ class CallGuard:
         """Begin a call. Raises: UsageError, as `check`."""
         if self.inside or background.outstanding or threading.get_ident() != self.ident:
             self.check(call_name)
-        self.inside, self._agreed = call_name, 0
+        self.inside = call_name
+        self._agreed = 0
         self._shut_fast_path()
 
     def admit(self, call_name: str) -> None:
@@ -140,7 +144,8 @@ class CallGuard:
     @contextlib.contextmanager
     def nested(self) -> Iterator[None]:
         """Within a call, allow further calls that are part of it."""
-        call_name, self.inside = self.inside, ""
+        call_name = self.inside
+        self.inside = ""
         try:
             yield
         finally:
@@ -164,7 +169,8 @@ class CallGuard:
             )
         acting = background.acting_for(thread)
         if acting is not self.owner and not self.owner.is_alive():
-            self.owner, self.ident = thread, threading.get_ident()
+            self.owner = thread
+            self.ident = threading.get_ident()
         if self.inside:
             raise nested_error(call_name, self.inside)
         self._take_turn(call_name, acting)
@@ -205,7 +211,8 @@ class CallGuard:
         if self.inside:
             self.check("hand_over")
         self.owner = background.acting_for(threading.current_thread())
-        self.ident, self.thread = self.owner.ident, 0
+        self.ident = self.owner.ident
+        self.thread = 0
         _callers.pop(self.owner, None)
         self._open()
 

@@ -75,7 +75,8 @@ def make(mpi_comm: Any) -> Communicator:
 @functools.cache
 def _keyval() -> int:
     """Return the key of the attribute. Also have `_end` called at the start of MPI_Finalize, or at the end of Python."""
-    MPI, pid = library.load(), os.getpid()
+    MPI = library.load()
+    pid = os.getpid()
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _end(pid)), True)
     atexit.register(_end, pid)
     return MPI.Comm.Create_keyval()

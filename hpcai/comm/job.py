@@ -242,7 +242,9 @@ def _of_program(MPI: Any, name: str) -> Communicator:
         world._mpi = own
         timeouts.start_watchdog(world)
     found[index : index + 1] = by_name(found[index], names)
-    _job.programs, _job.program, _job.shared = found, name, world.size < MPI.COMM_WORLD.size
+    _job.programs = found
+    _job.program = name
+    _job.shared = world.size < MPI.COMM_WORLD.size
     return world
 
 
@@ -304,7 +306,8 @@ def join(transport: MpiTransport) -> Communicator:
 
 def adopt(world: Communicator) -> None:
     """Make `init` return this communicator of the surviving ranks from now on."""
-    _job.world, _job.replaced = world, True
+    _job.world = world
+    _job.replaced = True
 
 
 def has_all(comm: Any) -> bool:
@@ -368,7 +371,8 @@ def end(code: int, failed: bool = False) -> int:
 
 def _deadline_of_start() -> contextlib.AbstractContextManager[None]:
     """Return the deadline for MPI's start; the lowest rank that waits prints the error."""
-    launched, limit_s = launch(), max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s())
+    launched = launch()
+    limit_s = max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s())
     if launched.size == 1 and launched.knows_size:
         return contextlib.nullcontext()
     everyone = f"all {launched.size} ranks" if launched.knows_size else "all ranks"
@@ -403,7 +407,8 @@ def _install_hooks(world: Communicator) -> None:
 
     if world.size == 1 and not _job.shared:
         if not _job.aborts:
-            sys.excepthook, threading.excepthook = _single_rank_excepthook, _exit_on_gpu_stall
+            sys.excepthook = _single_rank_excepthook
+            threading.excepthook = _exit_on_gpu_stall
         return
     _job.aborts = True
     sys.excepthook = abort
@@ -433,7 +438,8 @@ def _install_hooks(world: Communicator) -> None:
     def forked() -> None:
         """Remove the hooks in a forked child, which is not a rank: its end concerns no other process."""
         atexit.unregister(leave)
-        sys.excepthook, threading.excepthook = sys.__excepthook__, threading.__excepthook__
+        sys.excepthook = sys.__excepthook__
+        threading.excepthook = threading.__excepthook__
 
     atexit.register(leave)
     os.register_at_fork(after_in_child=forked)
@@ -441,7 +447,9 @@ def _install_hooks(world: Communicator) -> None:
 
 def _install_guest_hooks(rank: int, MPI: Any) -> None:
     """Abort the job on an uncaught error, as `_install_hooks` does, but leave the host its own hooks and its own threads."""
-    pid, host_hook, host_thread_hook = os.getpid(), sys.excepthook, threading.excepthook
+    pid = os.getpid()
+    host_hook = sys.excepthook
+    host_thread_hook = threading.excepthook
 
     def abort(kind: type[BaseException], error: BaseException, trace: Any) -> None:
         is_rank = os.getpid() == pid and not MPI.Is_finalized()
@@ -460,7 +468,9 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
         else:
             host_thread_hook(args)
 
-    sys.excepthook, threading.excepthook, _job.aborts = abort, abort_on_thread, True
+    sys.excepthook = abort
+    threading.excepthook = abort_on_thread
+    _job.aborts = True
 
 
 def _exit_if_run_has_left(error: BaseException) -> None:

@@ -156,8 +156,10 @@ class Links:
         self, transport: Transport, layout: NodeLayout, executor: NativeExecutor | PythonExecutor, coded: PythonExecutor
     ):
         """coded: the executor that has the codec."""
-        self.transport, self.layout = transport, layout
-        self._executor, self._coded = executor, coded
+        self.transport = transport
+        self.layout = layout
+        self._executor = executor
+        self._coded = coded
         self._place = Place(layout, transport.rank, layout.smallest)
         self._rail_bytes = max(SHORT_TURN_BYTES, LONG_TURN_BYTES // layout.smallest)
         self._node_bytes = self._rail_bytes * layout.smallest

@@ -113,7 +113,8 @@ class GpuSendRequest:
         """copies: let the array be changed at once. defers: do not wait for the GPU now; this rank's later waits start the
         transfer when the GPU has written the array.
         """
-        self._guard, self._transport = comm.guard, comm.transport
+        self._guard = comm.guard
+        self._transport = comm.transport
         self._body = gpu.GpuTransfer(comm.gpu_messages, x, to, lane, copies)
         nbytes, text = _HEADER.unpack(header(x))
         packet = np.frombuffer(_HEADER.pack(-nbytes, text) + self._body.ticket, _BYTE)
@@ -158,7 +159,10 @@ class ReceiveRequest:
         on_gpu: gpu.GpuDestination | None = None,
     ):
         """as_bytes: take an array of another dtype or shape that has as many bytes. on_gpu: writes `x` if it is a GPU array."""
-        self._comm, self._source, self._lane, self._as_bytes = comm, source, lane, as_bytes
+        self._comm = comm
+        self._source = source
+        self._lane = lane
+        self._as_bytes = as_bytes
         self._x: Array | None = x  # kept alive while in flight
         self._array: Pending | None = None
         self._problem: RankMismatch | None = None
@@ -403,7 +407,10 @@ class Inbox:
 
     def __init__(self, comm: MessageComm, activity: str, lane: int):
         """activity: describes the messages in the report of a stall."""
-        self.comm, self.transport, self.activity, self.lane = comm, comm.transport, activity, lane
+        self.comm = comm
+        self.transport = comm.transport
+        self.activity = activity
+        self.lane = lane
         self.expected: dict[int, Pending] = {}
 
     def expect(self, x: Array, source: int) -> None:

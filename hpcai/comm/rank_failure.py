@@ -129,7 +129,8 @@ class Membership:
 
         Rank 0 waits at most ANSWER_S for their answers, since they would take its end for a failure.
         """
-        flags, answers = np.ones((self.spares, 1), np.int64), list[Pending]()
+        flags = np.ones((self.spares, 1), np.int64)
+        answers = list[Pending]()
         for flag, rank in zip(flags, range(self.world.size - self.spares, self.world.size), strict=True):
             with contextlib.suppress(RankFailed):
                 if self.world.rank == 0:

@@ -23,7 +23,8 @@ def through_host(
     own: the function that `run` applies to each received array (see Communicator.exchange_each). It gets an array of the same
     library as the sent array.
     """
-    taken, libraries = deque[Array](), deque[Any]()
+    taken = deque[Array]()
+    libraries = deque[Any]()
 
     def on_host() -> Iterator[Array]:
         for x in arrays:
@@ -67,7 +68,8 @@ class StagedReceive:
     """A message that arrives in host memory; `wait` copies it to the GPU."""
 
     def __init__(self, receive: Callable[[Array], Any], x: Array):
-        self._x, self._host_copy = x, np.empty(x.shape, x.dtype)
+        self._x = x
+        self._host_copy = np.empty(x.shape, x.dtype)
         self._request = receive(self._host_copy)
 
     def wait(self) -> None:

@@ -51,7 +51,9 @@ class Runner:
 
     def __init__(self, transport: Transport, layout: NodeLayout, memory: Node | None):
         """Collective, unless all ranks share memory. memory: the memory that they share."""
-        self.transport, self.layout, self.memory = transport, layout, memory
+        self.transport = transport
+        self.layout = layout
+        self.memory = memory
         self.pacing = links.pacing_of(transport)
         self.selection = cost_model.agree(transport, layout) if memory is None else None
         self.node_transport: Transport | None = None

@@ -25,7 +25,8 @@ def fp16() -> Codec:
 
 
 def _cast(short_name: str) -> Codec:
-    dtype, name = DTYPES[short_name], "fp16" if short_name == "f16" else short_name
+    dtype = DTYPES[short_name]
+    name = "fp16" if short_name == "f16" else short_name
 
     def values(payload: Payload, into: Array) -> Array:
         return opened(name, payload, (dtype, into.shape), into=into)[0]

@@ -18,7 +18,8 @@ from hpcai.ops.blocks import BLOCK, block_count
 from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import INTEGER_TYPES, takes
 
-BITS, DEFAULT_BITS = range(3, 9), 5
+BITS = range(3, 9)
+DEFAULT_BITS = 5
 
 SPAN = payload_launches.SPAN_BLOCKS * BLOCK
 """The elements that share their bits."""
@@ -58,7 +59,8 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
         """Return views of the planes, tops, shares and widths in the payload of an array like x."""
         (buffer,), blocks = opened(name, payload, (np.uint8, (size(x.size),)), into=x), block_count(x.size)
         tops = plane_count(blocks) * groups.PLANE_BYTES
-        shares, widths = tops + 4 * blocks, buffer.size - blocks
+        shares = tops + 4 * blocks
+        widths = buffer.size - blocks
         return (
             buffer[:tops].reshape(plane_count(blocks), groups.PLANE_BYTES),
             buffer[tops:shares].view(np.float32),
@@ -106,13 +108,15 @@ def _widths(tops: Array, shares: Array, planes: int) -> Array:
     """Return the blocks' widths, whose sum is at most `planes`. Each block that is not zero gets 2 bits, and each further bit
     goes where it lowers the squared error most; among equal gains to the lower bit, then to the first block.
     """
-    xp, used = namespace(tops), tops > 0
+    xp = namespace(tops)
+    used = tops > 0
     squares = xp.where(used, tops.astype(np.float64) ** 2 * (shares.astype(np.float64) ** 2).sum(1), 0.0)
     gains = xp.concatenate([gain * squares for gain in GAINS])
     spare = min(planes - 2 * int(used.sum()), gains.size)
     if not spare:
         return 2 * used
     least = xp.partition(gains, gains.size - spare)[gains.size - spare]
-    above, ties = gains > least, gains == least
+    above = gains > least
+    ties = gains == least
     granted = above | (ties & (xp.cumsum(ties) <= spare - above.sum()))
     return (2 + granted.reshape(len(GAINS), -1).sum(0)) * used

@@ -99,7 +99,9 @@ def _candidates(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:
             index, value, count = ops.select_above(x, threshold, max(64, int(1.5 * target * x.size)), memory)
             if k <= count == len(index):
                 return index, value
-            x, memory, target = x if memory is None else memory, None, 2 * target
+            x = x if memory is None else memory
+            memory = None
+            target = 2 * target
     if memory is not None:
         memory += x
         x = memory

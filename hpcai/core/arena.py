@@ -39,7 +39,8 @@ def layout(shapes: Mapping[str, tuple[int, ...]]) -> Layout:
     >>> layout({"weight": (3, 2), "bias": (2,)})
     Layout(slots=(Slot(name='weight', shape=(3, 2), start=0, stop=6), Slot(name='bias', shape=(2,), start=16, stop=18)), size=32)
     """
-    slots, end = [], 0
+    slots = []
+    end = 0
     for name, shape in shapes.items():
         count = int(np.prod(shape, dtype=np.int64))
         slots.append(Slot(name, tuple(shape), end, end + count))
@@ -63,7 +64,8 @@ def buckets(where: Layout, itemsize: int, bucket_bytes: int, whole: Callable[[st
     >>> buckets(layout({"a": (32,), "b": (16,), "c": (16,)}), itemsize=4, bucket_bytes=128)
     [slice(32, 64, None), slice(0, 32, None)]
     """
-    cuts, stop = [], where.size
+    cuts = []
+    stop = where.size
     names = [None, *(whole(slot.name) for slot in where.slots)]
     for i, slot in reversed(list(enumerate(where.slots))):
         full = (stop - slot.start) * itemsize >= bucket_bytes and names[i] != names[i + 1]

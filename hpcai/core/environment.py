@@ -144,7 +144,8 @@ def check(environment: Mapping[str, str] = os.environ) -> None:
 
 def value_of(name: str, environment: Mapping[str, str] = os.environ) -> str:
     """Return the value of a variable of VARIABLES, or "" if it is not set. Raises: UsageError if it is invalid."""
-    value, (is_valid, expected) = environment.get(PREFIX + name, ""), VARIABLES[name]
+    value = environment.get(PREFIX + name, "")
+    (is_valid, expected) = VARIABLES[name]
     if name in NEVER_EMPTY and environment.get(PREFIX + name) == "":
         raise UsageError(f"{PREFIX}{name} is empty; expected {expected}: give it a value or unset it")
     if value and not is_valid(value):

@@ -39,7 +39,8 @@ def control_groups() -> list[tuple[Path, int]]:
             cached = "total_inactive_file" if controllers else "inactive_file"
             group = top / path.strip("/")
             for folder in [group, *group.parents][: len(group.parts) - len(top.parts) + 1]:
-                limit_bytes, used_bytes = _number(folder / limit_file), _number(folder / usage_file)
+                limit_bytes = _number(folder / limit_file)
+                used_bytes = _number(folder / usage_file)
                 if limit_bytes is not None and used_bytes is not None:
                     groups.append((folder, limit_bytes - used_bytes + _reclaimable(folder, cached)))
     return groups

@@ -81,15 +81,23 @@ class Channel:
         timeout_s: float | None = None,
         limit: float = 1e30,
     ):
-        self.MPI, self.comm, self.group_size, self.limit = library.load(), comm, group_size, limit
+        self.MPI = library.load()
+        self.comm = comm
+        self.group_size = group_size
+        self.limit = limit
         self.timeout_s = timeouts.timeout_s() if timeout_s is None else timeout_s
         self.dropped = 0
         self._links: dict[int, Link | None] = {}
         self._spares: list[Link] = []
         self._running: dict[int, str | None] = {}  # None, or once the group has answered: "" or its failure
-        self._episodes, self._in_episode = dict[int, int](), set[int]()
-        self._pid, self._closed, self._abort_code = os.getpid(), False, 0
-        self._connected, self._uninvited, self._excepthook = list[Link](), list[int](), sys.excepthook
+        self._episodes = dict[int, int]()
+        self._in_episode = set[int]()
+        self._pid = os.getpid()
+        self._closed = False
+        self._abort_code = 0
+        self._connected = list[Link]()
+        self._uninvited = list[int]()
+        self._excepthook = sys.excepthook
         atexit.register(self._at_exit)
         if ulfm.enabled():
             sys.excepthook = self._at_uncaught_error
@@ -138,7 +146,8 @@ class Channel:
             given = list(actions) if isinstance(actions, Mapping) else type(actions).__name__
             raise UsageError(f"expected a dict with the actions {list(self.actions)}, got {short_repr(given)}")
         for name, action in actions.items():
-            values, view = np.asarray(action), link.views[name]
+            values = np.asarray(action)
+            view = link.views[name]
             if values.shape != view.shape or not np.can_cast(values.dtype, view.dtype, "same_kind"):
                 raise UsageError(f"expected the {self.actions[name]}, got {values.dtype} {values.shape}")
             view[...] = values
@@ -163,7 +172,8 @@ class Channel:
             )
         group = self.ready(wait=True)[0] if group is None else group
         protocol.wait_until(lambda: self._has_answered(group))
-        failure, link = self._running.pop(group), self._links[group]
+        failure = self._running.pop(group)
+        link = self._links[group]
         assert link is not None
         if failure:
             self._links[group] = None
@@ -259,7 +269,8 @@ class Channel:
 
     def _connect(self, ranks: list[int], spares: int) -> list[layout.SolverArray]:
         """Connect with this rank's groups and spare groups, and return their arrays."""
-        first_spare, size = self.count + spares * self.comm.rank, self.group_size
+        first_spare = self.count + spares * self.comm.rank
+        size = self.group_size
         numbers = [*self.groups, *range(first_spare, first_spare + spares)]
         members = {group: ranks[group * size : (group + 1) * size] for group in numbers}
         self._uninvited = []
@@ -277,7 +288,8 @@ class Channel:
 
     def _invite(self, members: dict[int, list[int]]) -> None:
         """Tell each solver rank its group, and wait until all have accepted. Raises: StallError, UsageError."""
-        world, requests = self.MPI.COMM_WORLD, {}
+        world = self.MPI.COMM_WORLD
+        requests = {}
         versions = {rank: np.zeros(1, np.int64) for ranks in members.values() for rank in ranks}
         for group, ranks in members.items():
             invitation = np.array([VERSION, group, ulfm.enabled(), *ranks], np.int64).view(np.uint8)
@@ -380,7 +392,8 @@ class Channel:
         for rank in self._uninvited if getattr(self.comm, "rank", 0) == 0 else ():
             with contextlib.suppress(self.MPI.Exception):
                 self.MPI.COMM_WORLD.Send(np.zeros(3, np.int64).view(np.uint8), rank, TAG)
-        self._closed, self._uninvited = True, []
+        self._closed = True
+        self._uninvited = []
 
     def _at_exit(self) -> None:
         if os.getpid() != self._pid or self.MPI.Is_finalized():

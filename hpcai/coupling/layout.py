@@ -54,7 +54,8 @@ def of_hellos(hellos: Sequence[Any], group: str) -> GroupLayout:
         require_equal(arrays, [_array(block) for block in theirs], f"rank 0 of {group}", f"its rank {rank}")
     if not any(array.role == protocol.OBSERVATION for array in arrays):
         raise UsageError(f"expected an observation from {group}, got none; declare arrays before the first exchange")
-    offsets, end = [], ALIGN
+    offsets = []
+    end = ALIGN
     for array in arrays:
         offsets.append(end)
         end += -(-prod(array.shape) * array.dtype.itemsize // ALIGN) * ALIGN
@@ -77,8 +78,10 @@ def require_equal(expected: Sequence[SolverArray], arrays: Sequence[SolverArray]
 
 
 def _array(block: Any) -> SolverArray:
-    shape, fortran = tuple(block["shape"][: block["ndim"]].tolist()), bool(block["fortran"]) and block["ndim"] > 1
-    name, dtype = block["name"].decode(errors="replace"), protocol.DTYPES[block["dtype"]]
+    shape = tuple(block["shape"][: block["ndim"]].tolist())
+    fortran = bool(block["fortran"]) and block["ndim"] > 1
+    name = block["name"].decode(errors="replace")
+    dtype = protocol.DTYPES[block["dtype"]]
     return SolverArray(name, shape[::-1] if fortran else shape, dtype, int(block["role"]), bool(fortran))
 
 

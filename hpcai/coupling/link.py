@@ -20,7 +20,8 @@ from hpcai.core.xp import Array
 from hpcai.coupling import layout, protocol
 from hpcai.coupling.protocol import HEADER_BYTES, TAG
 
-COMMAND, REPORT = struct.Struct("qq"), struct.Struct("qd")
+COMMAND = struct.Struct("qq")
+REPORT = struct.Struct("qd")
 
 LAST_POLLS = 100
 """After the timeout, so many polls must find nothing: an answer may have waited while the learner was busy."""
@@ -44,17 +45,27 @@ class Link:
     """
 
     def __init__(self, comm: Any, name: str, timeout_s: float, spawned: bool):
-        self.MPI, self.comm, self.name, self.timeout_s, self.spawned = library.load(), comm, name, timeout_s, spawned
+        self.MPI = library.load()
+        self.comm = comm
+        self.name = name
+        self.timeout_s = timeout_s
+        self.spawned = spawned
         comm.Set_errhandler(self.MPI.ERRORS_RETURN)
         self.ended = False
         self.command = protocol.RESET
         self._peers = range(comm.Get_remote_size()) if spawned else range(1, comm.size)
         self.size = len(self._peers)
         self.arrays: list[layout.SolverArray] = []
-        self.views, self.observed = dict[str, Array](), dict[str, Array]()
+        self.views = dict[str, Array]()
+        self.observed = dict[str, Array]()
         self._pending: list[tuple[int, Any, Array | None]] = []
-        self._started, self._polls_overdue, self._processes = 0.0, 0, list[int]()
-        self._commands, self._reports, self._packed, self._unpacked = list[Array](), list[Array](), Parts(), Parts()
+        self._started = 0.0
+        self._polls_overdue = 0
+        self._processes = list[int]()
+        self._commands = list[Array]()
+        self._reports = list[Array]()
+        self._packed = Parts()
+        self._unpacked = Parts()
 
     def greet(self, limit: float) -> None:
         """Receive the group's arrays, and share memory with its ranks on this node. Raises: UsageError for invalid blocks."""
@@ -62,7 +73,8 @@ class Link:
         self._exchange([], list(hellos.view(np.uint8).reshape(self.size, -1)))
         self.wait()
         group = layout.of_hellos(list(hellos), self.name)
-        attach, mapped = np.zeros(self.size, protocol.ATTACH_MESSAGE), np.zeros((self.size, 2), np.int64)
+        attach = np.zeros(self.size, protocol.ATTACH_MESSAGE)
+        mapped = np.zeros((self.size, 2), np.int64)
         with _shared_file(group.nbytes) as (descriptor, memory):
             token = memory[:8].view(np.int64)[0] = secrets.randbits(63)
             inode = os.fstat(descriptor).st_ino if descriptor >= 0 else 0
@@ -71,7 +83,8 @@ class Link:
                 offsets[: len(boxes)] = [-1 if box is None else at for box, at in zip(boxes, group.offsets, strict=True)]
             self._exchange(list(attach.view(np.uint8).reshape(self.size, -1)), list(mapped.view(np.uint8)))
             self.wait()
-        self.arrays, wholes = group.arrays, []
+        self.arrays = group.arrays
+        wholes = []
         for array, offset in zip(group.arrays, group.offsets, strict=True):
             wholes.append(np.ndarray(array.shape[:: -1 if array.fortran else 1], array.dtype, memory, offset))
             self.views[array.name] = wholes[-1].T if array.fortran else wholes[-1]
@@ -99,7 +112,8 @@ class Link:
         self._exchange(self._commands, self._reports)
 
     def _exchange(self, sent: list[Array], received: list[Array]) -> None:
-        self._started, rank = time.monotonic(), 0
+        self._started = time.monotonic()
+        rank = 0
         try:
             for rank, message in enumerate(sent):
                 self._pending.append((rank, self.comm.Isend(message, self._peers[rank], TAG), None))
@@ -110,7 +124,8 @@ class Link:
 
     def done(self) -> bool:
         """Return whether all ranks have answered."""
-        overdue, waiting = time.monotonic() - self._started > self.timeout_s, []
+        overdue = time.monotonic() - self._started > self.timeout_s
+        waiting = []
         for entry in self._pending:
             rank, request, message = entry
             try:
@@ -141,10 +156,12 @@ class Link:
         """After `done`, complete the observations in `views`; return the group's status and the sum of its ranks' rewards."""
         for in_message, in_array in self._unpacked:
             in_array[...] = in_message
-        status, reward = protocol.RUNNING, 0.0
+        status = protocol.RUNNING
+        reward = 0.0
         for message in self._reports:
             rank_status, rank_reward = REPORT.unpack_from(message.data)
-            status, reward = max(status, rank_status), reward + rank_reward
+            status = max(status, rank_status)
+            reward = reward + rank_reward
         return status, reward
 
     def stop(self) -> None:
@@ -183,7 +200,8 @@ class Link:
 
 def _message(blocks: list[Array], parts: Parts) -> Array:
     """Return the bytes of a header followed by these blocks, and append each block's place in them to `parts`."""
-    message, at = np.zeros(HEADER_BYTES + sum(block.nbytes for block in blocks), np.uint8), HEADER_BYTES
+    message = np.zeros(HEADER_BYTES + sum(block.nbytes for block in blocks), np.uint8)
+    at = HEADER_BYTES
     for block in blocks:
         parts.append((np.ndarray(block.shape, block.dtype, message, at), block))
         at += block.nbytes

@@ -19,8 +19,12 @@ import numpy as np
 
 from hpcai.core.xp import Array
 
-VERSION, TAG = 1, 32600
-MAX_ARRAYS, MAX_DIMS, NAME_BYTES, MAX_BYTES = 32, 6, 32, 1 << 30
+VERSION = 1
+TAG = 32600
+MAX_ARRAYS = 32
+MAX_DIMS = 6
+NAME_BYTES = 32
+MAX_BYTES = 1 << 30
 
 OBSERVATION, ACTION = range(2)
 """The roles of an array: the solver writes it, or the learner."""

@@ -45,7 +45,8 @@ class Solver:
         if identity.encrypts():
             raise identity.refusal("a solver's channel", "run a coupled job without encryption")
         self.MPI = MPI = library.load()
-        parent, status = MPI.Comm.Get_parent(), MPI.Status()
+        parent = MPI.Comm.Get_parent()
+        status = MPI.Status()
         self._spawned = parent != MPI.COMM_NULL
         source = parent if self._spawned else MPI.COMM_WORLD
         advice = "start the job as mpirun -n 1 python learner.py : -n 4 python solver.py"
@@ -53,7 +54,8 @@ class Solver:
             raise UsageError(f"expected a learner in the job, got a job of one rank; {advice}")
         if not protocol.wait_until(lambda: source.Iprobe(MPI.ANY_SOURCE, TAG, status), timeouts.timeout_s()):
             raise StallError(f"no learner has made a channel within {timeouts.timeout_s():g} s; {advice}")
-        invitation, learner = np.empty(status.Get_count() // 8, np.int64), status.Get_source()
+        invitation = np.empty(status.Get_count() // 8, np.int64)
+        learner = status.Get_source()
         source.Recv(invitation.view(np.uint8), learner, TAG)
         version, self.group, self._survives, *members = invitation.tolist()
         if version == 0:  # the learner ends with an error; other ranks need a moment to learn that too
@@ -66,9 +68,13 @@ class Solver:
         self.comm = MPI.COMM_WORLD if self._spawned else source.Create_group(source.Get_group().Incl(members), TAG + 2)
         self._link = parent if self._spawned else source.Create_group(source.Get_group().Incl([learner, *members]), TAG + 1)
         self._link.Set_errhandler(MPI.ERRORS_RETURN)
-        self.seed, self._limit, self._pid, self._stopped = 0, 0.0, os.getpid(), False
+        self.seed = 0
+        self._limit = 0.0
+        self._pid = os.getpid()
+        self._stopped = False
         self._failed = False
-        self._hello, self._arrays = np.zeros(1, protocol.HELLO_MESSAGE), dict[str, Array]()
+        self._hello = np.zeros(1, protocol.HELLO_MESSAGE)
+        self._arrays = dict[str, Array]()
         self._places: list[dict[str, Array]] = []
         self._watched: set[str] = set()
         self._steps = 0
@@ -94,7 +100,8 @@ class Solver:
             raise UsageError(f"{name}: expected a numpy array of f32, f64, i32 or i64 with 1 to {MAX_DIMS} dims, got {got}")
         if role == ACTION and not block.flags.writeable:
             raise UsageError(f"{name}: expected a writeable array for an action, got a read-only one")
-        whole, first = np.atleast_1d(block.shape if shape is None else shape), np.atleast_1d(0 if start is None else start)
+        whole = np.atleast_1d(block.shape if shape is None else shape)
+        first = np.atleast_1d(0 if start is None else start)
         first = np.zeros(block.ndim, int) if start is None else first
         indices = all(part.shape == (block.ndim,) and part.dtype.kind == "i" for part in (whole, first))
         if not indices or (first < 0).any() or (first + block.shape > whole).any() or (whole < 1).any():
@@ -180,7 +187,9 @@ class Solver:
         attach = np.zeros(1, protocol.ATTACH_MESSAGE)
         if self._ask(self._hello.view(np.uint8), attach.view(np.uint8)) == protocol.STOP:
             return protocol.STOP
-        memory, self._places, self._limit = _mapped(attach[0]), [{}, {}], float(attach["limit"][0])
+        memory = _mapped(attach[0])
+        self._places = [{}, {}]
+        self._limit = float(attach["limit"][0])
         declared = zip(self._arrays.items(), self._hello["blocks"][0], attach["offsets"][0].tolist(), strict=False)
         own = [(name, array, block, offset) for (name, array), block, offset in declared if offset >= 0]
         for role in (OBSERVATION, ACTION):

@@ -109,7 +109,8 @@ def require_scale(where: str, x: Array, scale: float, encoding: Mapping[str, Any
     """
     if not x.size or x.dtype.kind not in "buif":
         return
-    magnitude, top = _magnitude(x), round(2 / scale) if scale != 1 else MAX_PIXEL if encoding.get("pixels") else 0
+    magnitude = _magnitude(x)
+    top = round(2 / scale) if scale != 1 else MAX_PIXEL if encoding.get("pixels") else 0
     largest = top or encoding.get("largest", 1.0 if "columns" in encoding else np.inf)
     if top > 1 and magnitude > 0 and _look_normalized(x, top):
         raise DataError(
@@ -156,7 +157,8 @@ def _magnitude(x: Array) -> float:
 def require_like_training(name: str, parts: NamedArrays, side: str) -> None:
     """Raise DataError if x and y of a split do not match each other, or differ from the training arrays in shape or dtype."""
     check_pair(name, {f"{kind}_{side}": parts[f"{kind}_{side}"] for kind in "xy"}, least=2 if side == "test" else 1)
-    x_train, x = parts["x_train"], parts[f"x_{side}"]
+    x_train = parts["x_train"]
+    x = parts[f"x_{side}"]
     if x_train.shape[1:] != x.shape[1:]:
         raise DataError(f"{name}: x_train has rows of shape {x_train.shape[1:]}, x_{side} of {x.shape[1:]}; expected one shape")
     if (x_train.dtype == np.uint8) != (x.dtype == np.uint8):
@@ -164,7 +166,8 @@ def require_like_training(name: str, parts: NamedArrays, side: str) -> None:
             f"{name}: x_train is {x_train.dtype}, x_{side} {x.dtype}, but bytes (uint8) are scaled and others are not; "
             "give both the same dtype"
         )
-    y_train, y = parts["y_train"], parts[f"y_{side}"]
+    y_train = parts["y_train"]
+    y = parts[f"y_{side}"]
     texts = [labels.dtype.kind if labels.dtype.kind in "US" else "" for labels in (y_train, y)]
     if side == "validation" and texts[0] != texts[1]:
         raise DataError(f"{name}: y_train is {y_train.dtype}, y_{side} is {y.dtype}; expected texts in both, or numbers in both")
@@ -236,7 +239,8 @@ def _rounding_warning(x: Array, rows: Array) -> tuple[str, ...]:
     if rows.dtype != np.float32 or np.can_cast(x.dtype, np.float32):
         return ()
     flat = x.reshape(rows.shape).astype(np.float64, copy=False)
-    lost, differ = np.abs(flat - rows).max(0), flat.max(0) > flat.min(0)
+    lost = np.abs(flat - rows).max(0)
+    differ = flat.max(0) > flat.min(0)
     coarse = int((differ & (lost > flat.std(0) / 100)).sum())
     if not coarse:
         return ()
@@ -270,7 +274,8 @@ def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
     if pixels:
         return (f"x are integers up to {rows.max():.0f}, from which models learn badly; as uint8 hpcai scales them",)
     inspected = _inspected(rows)
-    mean, largest = inspected.mean(0, np.float64), inspected.max(0)
+    mean = inspected.mean(0, np.float64)
+    largest = inspected.max(0)
     if top:
         faint = (largest < top / 50) & (mean > largest / 10) & (inspected.min(0) < largest)
         warning = (
@@ -585,7 +590,8 @@ def from_samples(
         if not len(samples):
             raise DataError(f"{name}: {side} has no samples; expected at least one")
     x, _ = take_samples((train, test), np.zeros(1, np.int64), np.float64)
-    rows, labels = np.zeros((0, int(np.prod(x.shape[1:])))), np.zeros(0, np.int64)
+    rows = np.zeros((0, int(np.prod(x.shape[1:]))))
+    labels = np.zeros(0, np.int64)
     return Dataset(name, rows, labels, rows, labels, x.shape[1:], classes, samples=tuple(named.values()))
 
 

@@ -292,7 +292,8 @@ class _Sandbox:
 
     def close(self) -> int:
         """End the process, and return its exit code."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return 0
         with contextlib.suppress(BrokenPipeError), process:

@@ -65,7 +65,8 @@ class Audit:
         """Return the line with its tool calls spelled so that the template writes most of them."""
         if not any(message.get("tool_calls") for message in line.messages):
             return line
-        best, fewest = line, None
+        best = line
+        fewest = None
         for spelling in _spellings(line):
             lost = self._lost_in_probe(*_marked(spelling))
             if lost is None:
@@ -74,7 +75,8 @@ class Audit:
             if count == 0:
                 return spelling
             if fewest is None or count < fewest:
-                best, fewest = spelling, count
+                best = spelling
+                fewest = count
         return best
 
     def check(self, number: int, line: Line, rendered: str) -> None:

@@ -99,7 +99,8 @@ def load(
         train, validating = (train[index] for index in validation_split(len(train), validation))
         held["x_validation"], held["y_validation"] = packed([conversations[i] for i in validating], context)
     (x, y), (x_test, y_test) = (packed([conversations[i] for i in index], context) for index in (train, test))
-    filled, answered = sum(len(conversations[i].tokens) for i in train), np.count_nonzero(y >= 0)
+    filled = sum(len(conversations[i].tokens) for i in train)
+    answered = np.count_nonzero(y >= 0)
     note = (
         f"{counted(len(train), 'conversation')} for training fill {counted(len(x), 'window')} of {context} tokens to "
         f"{filled / x.size:.0%}; the loss counts the {answered:,} tokens of answers; {len(test):,} more are for testing"
@@ -131,7 +132,8 @@ def packed(conversations: Sequence[Conversation], context: int) -> tuple[Array, 
         windows = max(windows, window + 1)
         places.append((window, slice(context - free, context - free + length)))
         bisect.insort(rooms, (free - length, window))
-    x, y = np.zeros((windows, context), np.int32), np.full((windows, context), IGNORED, np.int32)
+    x = np.zeros((windows, context), np.int32)
+    y = np.full((windows, context), IGNORED, np.int32)
     for place, conversation in zip(places, conversations, strict=True):
         x[place], y[place] = conversation
     return x, y

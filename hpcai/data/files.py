@@ -117,7 +117,8 @@ def read_bytes(path: Path, max_bytes: int | None = None) -> bytes:
         available() // 2 if max_bytes is None else max_bytes,
         "the available memory" if max_bytes is None else "what was expected",
     )
-    parts, size = [], 0
+    parts = []
+    size = 0
     with opened(path) as content:
         while part := content.read(1 << 20):
             size += len(part)
@@ -189,8 +190,12 @@ class _BoundedStream(io.RawIOBase):
     """A decompressed stream that raises DataError once it has expanded too much."""
 
     def __init__(self, path: Path, file: BinaryIO, content: BinaryIO, begin: int):
-        self.path, self.file, self.content, self.begin = path, file, content, begin
-        self.size, self.max_bytes = 0, available()
+        self.path = path
+        self.file = file
+        self.content = content
+        self.begin = begin
+        self.size = 0
+        self.max_bytes = available()
 
     def readable(self) -> bool:
         return True

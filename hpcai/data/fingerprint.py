@@ -25,7 +25,8 @@ def contents(dataset: Dataset) -> Contents:
 
     Cost: one pass of xxh3, about 10 GB/s. The fingerprint reveals changes, but not a forgery.
     """
-    input_scale, target_scale = (dataset.scale, dataset.shift), (dataset.classes, dataset.target_unit)
+    input_scale = (dataset.scale, dataset.shift)
+    target_scale = (dataset.classes, dataset.target_unit)
     if dataset.samples is not None:
         return _describe_objects(dataset)
     fields: Contents = {

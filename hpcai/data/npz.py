@@ -20,7 +20,8 @@ from hpcai.data.preprocessing import Task
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
 
-UNSPLIT, SPLIT = ("x", "y"), ("x_train", "y_train", "x_test", "y_test")
+UNSPLIT = ("x", "y")
+SPLIT = ("x_train", "y_train", "x_test", "y_test")
 SPLIT_SHORT = ("x", "y", "x_test", "y_test")
 """Another spelling of SPLIT."""
 
@@ -149,7 +150,8 @@ def _read_header(where: str, member: IO[bytes], size: int) -> tuple[tuple[int, .
     shape, by_columns, dtype = reader(member)
     if dtype.hasobject:
         raise DataError(f"{where} has Python objects, which only pickle could read; write numbers or, of y, texts: y.astype(str)")
-    promised, actual = prod(shape) * dtype.itemsize, size - member.tell()
+    promised = prod(shape) * dtype.itemsize
+    actual = size - member.tell()
     if promised != actual or not dtype.itemsize or min(shape, default=0) < 0:
         raise DataError(
             f"{where} promises {str(dtype)[:40]} of shape {str(shape)[:40]}, {counted(promised, 'byte')}, "
@@ -163,7 +165,8 @@ def _read_into(where: str, member: IO[bytes], values: Array) -> Array:
 
     Raises: DataError.
     """
-    content, offset = values.view(np.uint8), 0
+    content = values.view(np.uint8)
+    offset = 0
     while part := member.read(_PART_BYTES):
         content[offset : offset + len(part)] = np.frombuffer(part, np.uint8)
         offset += len(part)

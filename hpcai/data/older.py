@@ -59,7 +59,8 @@ def encoding_of(meta: Mapping[str, Any]) -> dict[str, Any] | None:
 
 def _known_form(identity: Mapping[str, Any]) -> Dataset | None:
     """Return a data set, maybe without rows, in the form that the model takes; None if the training data must be read."""
-    empty, spec = np.empty((0, 1), np.uint8), identity.get("data", "")
+    empty = np.empty((0, 1), np.uint8)
+    spec = identity.get("data", "")
     if identity["model"] == "gpt":
         context = identity["context"]
         return Dataset("", empty, empty, empty, empty, (context,), BYTES.size, context=context)

@@ -128,7 +128,8 @@ def fit_scale(x: Array) -> Scale:
     if np.isnan(x).any():
         x = np.where(np.isnan(x).all(0), 0.0, x)
         present = ~np.isnan(x)
-    minimum, maximum = x.min(0, where=present, initial=np.inf), x.max(0, where=present, initial=-np.inf)
+    minimum = x.min(0, where=present, initial=np.inf)
+    maximum = x.max(0, where=present, initial=-np.inf)
     exponent = np.frexp(np.maximum(-minimum, maximum))[1]
     exponent = np.where(np.abs(exponent) > _MAX_PLAIN_EXPONENT, exponent, 0).astype(np.int64)
     scaled = np.ldexp(x, -exponent) if exponent.any() else x
@@ -183,7 +184,8 @@ def make_targets(train: Array, test: Array, task: Task | None = None) -> Targets
     values = np.unique(np.concatenate([train, test]))
     is_classification = task == "classification" or (task is None and are_classes(values, len(train) + len(test)))
     if is_classification:
-        train, test = np.searchsorted(values, train), np.searchsorted(values, test)
+        train = np.searchsorted(values, train)
+        test = np.searchsorted(values, test)
         targets = class_targets(train, test, [_plain(value) for value in values.tolist()], requested=task is not None)
     else:
         targets = _regression_targets(train, test)
@@ -210,7 +212,8 @@ def class_targets(train: Array, test: Array, values: list[Any], requested: bool 
         advice = "; --task classification takes more" if len(values) <= MAX_REQUESTED_CLASSES else ""
         raise DataError(f"the label has {len(values):,} different values, too many to be classes{advice}")
     seen = np.unique(train)
-    names, absent = [str(value) for value in values], [str(values[i]) for i in np.setdiff1d(test, seen)]
+    names = [str(value) for value in values]
+    absent = [str(values[i]) for i in np.setdiff1d(test, seen)]
     warnings = []
     if absent:
         warnings.append(f"only rows for testing have {name_list(absent)} as their label: no model can learn these classes")
@@ -227,7 +230,8 @@ def joined_targets(parts: Sequence[Targets]) -> Targets:
     """Return several regression targets as one. Their encoding has their names as "values", and their own as "columns"."""
     names = [part.encoding["name"] for part in parts]
     encoding = {"name": ",".join(names), "kind": "numbers", "values": names, "columns": [part.encoding for part in parts]}
-    train, test = np.concatenate([part.train for part in parts], 1), np.concatenate([part.test for part in parts], 1)
+    train = np.concatenate([part.train for part in parts], 1)
+    test = np.concatenate([part.test for part in parts], 1)
     warnings = tuple(warning for part in parts for warning in part.warnings)
     return Targets(train, test, 0, tuple(part.unit for part in parts), encoding, "regression", warnings)
 
@@ -344,7 +348,8 @@ def _of_one_dtype(train: Array, test: Array) -> tuple[Array, Array]:
     kinds = {part.dtype.kind for part in parts}
     if kinds == {"i", "u"}:
         exact = [part.astype(object) for part in parts]
-        low, high = min(part.min() for part in exact), max(part.max() for part in exact)
+        low = min(part.min() for part in exact)
+        high = max(part.max() for part in exact)
         return tuple(part.astype(np.int64 if high < 2**63 else np.uint64 if low >= 0 else object) for part in exact)  # type: ignore
     if kinds <= {"i"} or kinds <= {"u"} or "O" in kinds:
         return parts[0], parts[1]

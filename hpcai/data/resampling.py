@@ -50,15 +50,20 @@ def rotated(images: Array, angles: Array, fill: float) -> Array:
 def _rotate_into(out: Array, framed: Array, angles: Array) -> None:
     """Interpolate bilinearly. framed: the images with 1 pixel before and 2 behind, so that a position needs no test."""
     b, h, w, c = out.shape
-    middle_y, middle_x = (h - 1) / 2, (w - 1) / 2
+    middle_y = (h - 1) / 2
+    middle_x = (w - 1) / 2
     for i in range(b):
-        cos, sin, image = math.cos(angles[i]), math.sin(angles[i]), framed[i]
+        cos = math.cos(angles[i])
+        sin = math.sin(angles[i])
+        image = framed[i]
         for row in range(h):
             for column in range(w):
                 y = min(max(middle_y + 1 + cos * (row - middle_y) + sin * (column - middle_x), 0.0), h + 1.0)
                 x = min(max(middle_x + 1 - sin * (row - middle_y) + cos * (column - middle_x), 0.0), w + 1.0)
-                top, left = int(y), int(x)
-                down, right = y - top, x - left
+                top = int(y)
+                left = int(x)
+                down = y - top
+                right = x - left
                 for k in range(c):
                     upper = image[top, left, k] * (1 - right) + image[top, left + 1, k] * right
                     lower = image[top + 1, left, k] * (1 - right) + image[top + 1, left + 1, k] * right

@@ -262,7 +262,8 @@ def check_batch(x: Array, target: Array, shape: tuple[int, ...], classes: int) -
         actual = f"{target.dtype} of shape {target.shape}"
         raise DataError(f"take gave targets of {actual}; expected integers from 0 to below the {classes} classes, (b,)")
     if classes and target.dtype.kind == "i" and target.ndim == 1 and len(target):
-        lowest, highest = int(target.min()), int(target.max())
+        lowest = int(target.min())
+        highest = int(target.max())
         if lowest < 0 or highest >= classes:
             wrong = lowest if lowest < 0 else highest
             raise DataError(f"take gave the label {wrong}; expected integers from 0 to below the {classes} classes")

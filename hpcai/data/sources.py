@@ -212,7 +212,8 @@ def is_loaded(spec: str) -> bool:
 def place_of(spec: str, folder: str | None) -> str:
     """Return the PATH of a spec KIND:PATH: as it is, or below the data folder if only that exists. Raises: UsageError."""
     require(spec)
-    place, below = os.path.expanduser(spec.partition(":")[2]), folder or read_environment()[1]
+    place = os.path.expanduser(spec.partition(":")[2])
+    below = folder or read_environment()[1]
     return (
         os.path.join(below, place)
         if below and not os.path.exists(place) and os.path.exists(os.path.join(below, place))
@@ -383,5 +384,7 @@ def digits() -> Dataset:
     """
     raw = gzip.decompress(Path(__file__).with_name("digits.csv.gz").read_bytes())
     cells = np.loadtxt(raw.decode().splitlines(), delimiter=",", dtype=np.uint8)
-    x, y, test = np.ascontiguousarray(cells[:, :64]), cells[:, 64].astype(np.int64), np.arange(len(cells)) % 5 == 4
+    x = np.ascontiguousarray(cells[:, :64])
+    y = cells[:, 64].astype(np.int64)
+    test = np.arange(len(cells)) % 5 == 4
     return Dataset("digits", x[~test], y[~test], x[test], y[test], shape=(8, 8), classes=10, scale=1 / 8, shift=-1.0)

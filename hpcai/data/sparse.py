@@ -61,7 +61,8 @@ class SparseRows:
     """
 
     def __init__(self, matrix: CsrMatrix, index: Array):
-        self.matrix, self.index = matrix, index
+        self.matrix = matrix
+        self.index = index
         self.is_shared = False
         self.longest = max(1, int(np.diff(matrix.starts).max()))
 
@@ -77,7 +78,8 @@ class SparseRows:
         features, values = unpacked(cells[np.random.default_rng(0).integers(0, len(cells), SAMPLED_CELLS)])
         cells_per_row = len(cells) / (len(starts) - 1)
         sizes = np.abs(values).astype(np.float64) * cells_per_row
-        kept, heads = frequent_features(features, SLOTS), np.empty(len(starts) - 1, np.int64)
+        kept = frequent_features(features, SLOTS)
+        heads = np.empty(len(starts) - 1, np.int64)
         slots = features % SLOTS
         is_frequent = kept[slots] == features
         curvature = np.bincount(slots[is_frequent], sizes[is_frequent] / SAMPLED_CELLS, SLOTS)
@@ -91,7 +93,8 @@ class SparseRows:
         rows = self.index[index]
         lengths = starts[rows + 1] - starts[rows]
         positions = np.arange(max(1, lengths.max(initial=0)))
-        x, filled = np.zeros((len(rows), len(positions)), np.int64), positions < lengths[:, None]
+        x = np.zeros((len(rows), len(positions)), np.int64)
+        filled = positions < lengths[:, None]
         x[filled] = cells[(starts[rows][:, None] + positions)[filled]]
         return x, labels[rows]
 
@@ -108,9 +111,12 @@ def sparse_dataset(name: str, matrix: CsrMatrix, y: Targets, rows: RowSplit, fea
     """Return the rows of a matrix as a data set. The targets `y` replace the matrix's labels."""
     labels = np.zeros((len(matrix.starts) - 1, *y.train.shape[1:]), y.train.dtype)
     labels[rows.train], labels[rows.others] = y.train, y.test
-    matrix, cut = matrix._replace(labels=labels), len(rows.others) - rows.held
+    matrix = matrix._replace(labels=labels)
+    cut = len(rows.others) - rows.held
     parts = [SparseRows(matrix, index) for index in (rows.train, rows.others[:cut], rows.others[cut:])]
-    shape, no_labels = (parts[0].longest,), np.zeros(0, np.int64)
-    empty, samples = np.zeros((0, *shape)), tuple(parts if rows.held else parts[:2])
+    shape = (parts[0].longest,)
+    no_labels = np.zeros(0, np.int64)
+    empty = np.zeros((0, *shape))
+    samples = tuple(parts if rows.held else parts[:2])
     dataset = Dataset(name, empty, no_labels, empty, no_labels, shape, y.classes, target_unit=y.unit, warnings=y.warnings)
     return dataset._replace(samples=samples, features=features)

@@ -67,7 +67,8 @@ def resampled(sound: Array, rate: int, new_rate: int) -> Array:
     """Return a sound, (time, ...), at another sample rate as f32, without the frequencies above half of either rate."""
     if rate == new_rate:
         return sound.astype(np.float32)
-    down, up = rate // math.gcd(rate, new_rate), new_rate // math.gcd(rate, new_rate)
+    down = rate // math.gcd(rate, new_rate)
+    up = new_rate // math.gcd(rate, new_rate)
     periods = _fast_length(-(-(len(sound) + rate // 20 + 1) // down))  # 50 ms of silence keep the end from the beginning
     spectrum = np.fft.rfft(sound, periods * down, 0)[: (periods * min(up, down) + 1) // 2]
     return (np.fft.irfft(spectrum, periods * up, 0)[: -(-len(sound) * up // down)] * (up / down)).astype(np.float32)

@@ -70,7 +70,8 @@ def dataset(name: str, matrix: CsrMatrix, task: Task | None = None, validation: 
 
 def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
     """Yield blocks of whole lines, of about BLOCK_BYTES, each with the number of its first line."""
-    rest, number = b"", 1
+    rest = b""
+    number = 1
     with files.opened(path) as content:
         while part := content.read(BLOCK_BYTES):
             lines, newline, rest = (rest + part).rpartition(b"\n")

@@ -25,7 +25,8 @@ from hpcai.data.detokenizer import IncrementalDetokenizer, Utf8Detokenizer
 from hpcai.data.tokenizer import folder
 from hpcai.errors import CheckpointError, DataError, UsageError
 
-FILE, CONFIG_FILE = "tokenizer.json", "tokenizer_config.json"
+FILE = "tokenizer.json"
+CONFIG_FILE = "tokenizer_config.json"
 
 LONG_TEXT = 4096
 """Other threads run while a text of more characters is tokenized. Only `encode_batch` releases the GIL, and it starts threads."""
@@ -130,7 +131,8 @@ def of_content(raw: bytes, path: str, with_settings: bool = False, vocabulary: i
             f"{path} is not a tokenizer: {error}; expected a tokenizer.json, or a folder that has one"
         ) from None
     if vocabulary and (fitted := _fitted(tokenizer, vocabulary, config, path)):
-        raw, tokenizer = fitted, Tokenizer.from_buffer(fitted)
+        raw = fitted
+        tokenizer = Tokenizer.from_buffer(fitted)
     if folder.json_object(config or None, f"the {CONFIG_FILE} beside {path}").get("split_special_tokens"):
         tokenizer.encode_special_tokens = True
     if not with_settings:  # the settings are meant for the batches of the tokenizer's own training
@@ -209,14 +211,16 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
     """
     text = content(path)
     cut = first_test_byte(text, known)
-    train, test = encoded(path, text[:cut], known), encoded(path, text[cut:], known)
+    train = encoded(path, text[:cut], known)
+    test = encoded(path, text[cut:], known)
     if len(test) < context + 1 or len(train) < 2 * context:
         length = counted(len(train) + len(test), "byte" if known is BYTES else "token")
         raise DataError(
             f"text {path} has {length}, {len(test):,} of them for testing; --context {context} needs "
             f"{max(10 * (context + 1), 3 * context):,} at least: take a longer text or a smaller --context"
         )
-    no_labels, token_bytes = np.zeros(0, np.int64), 1.0 if known is BYTES else (len(text) - cut) / len(test)
+    no_labels = np.zeros(0, np.int64)
+    token_bytes = 1.0 if known is BYTES else (len(text) - cut) / len(test)
     dataset = Dataset(
         path.stem, train, no_labels, test, no_labels, (context,), known.size, context=context, bytes_a_token=token_bytes
     )
@@ -243,7 +247,8 @@ def encoded(path: Path, text: Array, tokens: Tokens) -> Array:
     """Return the tokens of UTF-8 text (n,) u8, as u8, u16 or u32. Raises: DataError for other text, unless tokens are bytes."""
     if tokens is BYTES:
         return text
-    begin, pieces = 0, list[Array]()
+    begin = 0
+    pieces = list[Array]()
     dtype = np.uint16 if tokens.size <= 1 << 16 else np.uint32
     while begin < len(text):
         piece = _first_piece(text[begin : begin + 2 * PIECE_BYTES].tobytes())

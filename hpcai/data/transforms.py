@@ -118,7 +118,9 @@ def apply(transforms: Sequence[Transform | Callable[..., Any]], batch: Mapping[s
             seeds: the result of `sample_seeds` for the samples of the batch.
     Raises: UsageError for a member that is no transform; DataError for a column that is missing or has another form.
     """
-    result, seeds, stream = dict(batch), np.asarray(seeds, np.uint64), 0
+    result = dict(batch)
+    seeds = np.asarray(seeds, np.uint64)
+    stream = 0
     for column, values in result.items():
         if len(values) != len(seeds):
             raise DataError(f"column {column!r}: expected {counted(len(seeds), 'sample')}, one for each seed, got {len(values)}")
@@ -354,7 +356,8 @@ def resize(size: int | tuple[int, int], column: str = "image") -> Transform:
     """
     from hpcai.data import resampling
 
-    target, keeps_ratio = _size(size), not isinstance(size, (tuple, list))
+    target = _size(size)
+    keeps_ratio = not isinstance(size, (tuple, list))
     resampling.require_pillow()
 
     def work(images: Array, _: Array) -> Array:
@@ -389,9 +392,11 @@ def resized_crop(
     resampling.require_pillow()
 
     def work(images: Array, seeds: Array) -> Array:
-        out, sides = np.empty((len(images), *target, *images.shape[3:]), images.dtype), images.shape[1:3]
+        out = np.empty((len(images), *target, *images.shape[3:]), images.dtype)
+        sides = images.shape[1:3]
         for i, (area, ratio, *corner) in enumerate(uniform(seeds, 4).tolist()):
-            area, ratio = math.prod(sides) * (least_area + area * (1 - least_area)), stretch ** (2 * ratio - 1)
+            area = math.prod(sides) * (least_area + area * (1 - least_area))
+            ratio = stretch ** (2 * ratio - 1)
             height, width = np.clip([round(math.sqrt(area / ratio)), round(math.sqrt(area * ratio))], 1, sides)
             top, left = _below(np.array(corner), (sides[0] - height + 1, sides[1] - width + 1))
             out[i] = resampling.resized(images[i : i + 1, top : top + height, left : left + width], *target)[0]
@@ -407,7 +412,8 @@ def flip(vertical: bool = False, column: str = "image") -> Transform:
     require(vertical=(vertical, one_of(False, True)))
 
     def work(images: Array, seeds: Array) -> Array:
-        out, chosen = images.copy(), uniform(seeds, 1)[:, 0] < 0.5
+        out = images.copy()
+        chosen = uniform(seeds, 1)[:, 0] < 0.5
         out[chosen] = np.flip(images[chosen], 1 if vertical else 2)
         return out
 
@@ -438,7 +444,8 @@ def erase(size: int | tuple[int, int], fill: float = 0, column: str = "image") -
     box = _size(size)
 
     def work(images: Array, seeds: Array) -> Array:
-        out, value = images.copy(), _filling(fill, images.dtype)
+        out = images.copy()
+        value = _filling(fill, images.dtype)
         corners = _below(uniform(seeds, 2), images.shape[1:3]) - np.array(box) // 2
         for image, (top, left) in zip(out, corners.tolist(), strict=True):
             image[max(top, 0) : top + box[0], max(left, 0) : left + box[1]] = value
@@ -509,10 +516,12 @@ def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound"
     )
 
     def work(spectrograms: Array, seeds: Array) -> Array:
-        draws, sizes = uniform(seeds, 4), np.array(spectrograms.shape[1:])
+        draws = uniform(seeds, 4)
+        sizes = np.array(spectrograms.shape[1:])
         widths = _below(draws[:, :2], np.minimum((frames, bands), sizes) + 1)
         starts = _below(draws[:, 2:], sizes - widths + 1)
-        out, value = spectrograms.copy(), _filling(fill, spectrograms.dtype)
+        out = spectrograms.copy()
+        value = _filling(fill, spectrograms.dtype)
         for sample, start, stop in zip(out, starts.tolist(), (starts + widths).tolist(), strict=True):
             sample[start[0] : stop[0]] = sample[:, start[1] : stop[1]] = value
         return out
@@ -570,7 +579,8 @@ def log_mel(
     Raises: UsageError if a band is narrower than the window resolves.
     """
     require(sample_rate=(sample_rate, integer(100, MAX_SAMPLE_RATE)), bands=(bands, integer(1, 1024)))
-    window, hop = sample_rate // 40 if window is None else window, sample_rate // 100 if hop is None else hop
+    window = sample_rate // 40 if window is None else window
+    hop = sample_rate // 100 if hop is None else hop
     require(window=(window, integer(2, 1 << 16)), hop=(hop, integer(1, 1 << 16)), floor=(floor, number(min=1e-30, max=1e30)))
     bank = spectra.mel_bank(sample_rate, window, bands)
 

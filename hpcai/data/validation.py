@@ -48,7 +48,9 @@ def validation_split(n: int, validation: Validation, labels: Array | None = None
         labels = labels[:, 0]
     values, group, sizes = np.unique(np.zeros(n) if labels is None else labels, return_inverse=True, return_counts=True)
     if len(values) * 2 > n:  # regression targets, or texts that name single samples
-        values, group, sizes = values[:1], np.zeros(n, np.int64), np.array([n])
+        values = values[:1]
+        group = np.zeros(n, np.int64)
+        sizes = np.array([n])
     ranked = order[np.argsort(group[order], kind="stable")]
     ends = np.cumsum(sizes)
     chosen = [ranked[end - quota : end] for end, quota in zip(ends, _quotas(sizes, count), strict=True)]
@@ -82,12 +84,14 @@ def split(dataset: Dataset, validation: Validation | None) -> Dataset:
     if dataset.context:
         return _split_text(dataset, validation)
     train, held = validation_split(dataset.train_samples, validation, dataset.y_train if dataset.classes else None)
-    x, y = dataset.x_train, dataset.y_train
+    x = dataset.x_train
+    y = dataset.y_train
     return dataset._replace(x_train=x[train], y_train=y[train], x_validation=x[held], y_validation=y[held])
 
 
 def _split_text(dataset: Dataset, validation: Validation) -> Dataset:
-    n, context = len(dataset.x_train), dataset.context
+    n = len(dataset.x_train)
+    context = dataset.context
     cut = n - round(n * validation.fraction)
     if n - cut < context + 1 or cut < 2 * context:
         raise DataError(
@@ -102,7 +106,8 @@ def split_off_validation(dataset: Dataset, count: int) -> Dataset:
     """Return the data set with its last `count` test rows as validation rows, on which no scale was fitted either."""
     if not count:
         return dataset
-    x, y = dataset.x_test, dataset.y_test
+    x = dataset.x_test
+    y = dataset.y_test
     return dataset._replace(
         x_test=np.ascontiguousarray(x[:-count]), y_test=y[:-count], x_validation=x[-count:], y_validation=y[-count:]
     )
@@ -112,7 +117,8 @@ class Subset:
     """Selected samples of an object that produces samples. index: their indices in `source`."""
 
     def __init__(self, source: Any, index: Array):
-        self.source, self.index = source, index
+        self.source = source
+        self.index = index
 
     def __len__(self) -> int:
         return len(self.index)

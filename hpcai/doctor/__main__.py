@@ -67,7 +67,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, list[str]]:
     """Return the doctor's own options, and the options of hpcai.train that may follow --compress and --strategy."""
-    parser, size = Parser("hpcai.doctor", __doc__), integer_argument(tuning.SIZES[0], tuning.SIZES[-1])
+    parser = Parser("hpcai.doctor", __doc__)
+    size = integer_argument(tuning.SIZES[0], tuning.SIZES[-1])
     parser.add_argument("--tune", action="store_true", help="measure the all-reduce algorithms and keep the fitted constants")
     parser.add_argument("--largest", type=size, help=f"bytes of the longest array that --tune reduces ({tuning.SIZES[-1]})")
     parser.add_argument("--compress", action="store_true", help="predict a training step for each --compress of hpcai.train")
@@ -181,7 +182,8 @@ def kernels() -> tuple[str, bool]:
 
 def blas_kernel() -> tuple[str, bool]:
     """Describe the BLAS kernel that multiplies matrices, and return whether it is the processor's default."""
-    args, pinned = blas.describe(), os.environ.get(blas.CORETYPE)
+    args = blas.describe()
+    pinned = os.environ.get(blas.CORETYPE)
     if not pinned or (own := blas.describe_unpinned()) == args:
         return args, True
     return f"{args}, as ${blas.CORETYPE} says; without it {own}, which is often much faster: unset {blas.CORETYPE}", False

@@ -73,7 +73,8 @@ def tune(comm: Communicator) -> int:
     """
     if comm._memory is None or comm.size <= FEW:
         return 0
-    locations, default = comm.allgather_object(topology.location()), barriers.untuned(comm.size)
+    locations = comm.allgather_object(topology.location())
+    default = barriers.untuned(comm.size)
     distinct: dict[tuple[int, ...], BarrierPlan] = {}
     for groups in (default.groups, *BARRIERS):
         distinct.setdefault(tuple(barriers.leaders(groups, locations)), default._replace(groups=groups))
@@ -96,9 +97,11 @@ def tune(comm: Communicator) -> int:
 
 def plan_times(comm: Communicator, plans: Sequence[BarrierPlan], nbytes: int) -> list[float]:
     """Return the median seconds of an all-reduce under each plan; the plans take turns. Collective."""
-    memory, call = comm._memory, partial(comm.allreduce, np.zeros(nbytes // 4, np.float32))
+    memory = comm._memory
+    call = partial(comm.allreduce, np.zeros(nbytes // 4, np.float32))
     assert memory is not None
-    previous, times = memory.plan, [list[float]() for _ in plans]
+    previous = memory.plan
+    times = [list[float]() for _ in plans]
     for _ in range(TURNS):
         for plan, samples in zip(plans, times, strict=True):
             memory.follow(plan)

@@ -249,9 +249,11 @@ def _require_equal(comm: Communicator, x: Array, expected: Array, name: str) -> 
 
 def _try_transfers(comm: Communicator, xp: Any) -> float:
     """Send and reduce arrays of all SIZES, and return the seconds of the last all-reduce. Raises: HpcaiError (wrong values)."""
-    other, seconds = 1 - comm.rank, 0.0
+    other = 1 - comm.rank
+    seconds = 0.0
     for nbytes in SIZES:
-        own, others = _values(nbytes, comm.rank), _values(nbytes, other)
+        own = _values(nbytes, comm.rank)
+        others = _values(nbytes, other)
         for sender, receiver in ((xp, xp), (xp, np), (np, xp)):
             received = receiver.empty(own.shape, own.dtype)
             for request in (comm.irecv(received, other), comm.isend(sender.asarray(own), other)):
@@ -268,7 +270,8 @@ def _try_transfers(comm: Communicator, xp: Any) -> float:
 
 def _try_library_collectives(comm: Communicator, xp: Any) -> None:
     """Give GPU arrays to the library's own collectives. Raises: HpcaiError (wrong values)."""
-    MPI, world = library.load(), comm.mpi
+    MPI = library.load()
+    world = comm.mpi
     for nbytes in SIZES:
         first, second = (np.split(_values(nbytes, rank), 2) for rank in range(2))
         sums = [a + b for a, b in zip(first, second, strict=True)]
@@ -280,7 +283,8 @@ def _try_library_collectives(comm: Communicator, xp: Any) -> None:
             (world.Bcast, first),
         )
         for call, parts in calls:
-            x, expected = xp.asarray(_values(nbytes, comm.rank)), np.concatenate(parts)
+            x = xp.asarray(_values(nbytes, comm.rank))
+            expected = np.concatenate(parts)
             device.synchronize(x)
             call([MPI.buffer.fromaddress(device.address(x), x.nbytes), MPI.FLOAT])
             _require_equal(comm, x[: expected.size], expected, "MPI's collectives")

@@ -43,7 +43,8 @@ def tune(comm: Communicator, largest: int) -> int:
         if comm.rank == 0:
             print("\nnothing to tune for long arrays: these ranks reduce them in one way. Start it across nodes.")
         return 0
-    shape, names = comm.selection().shape, runnable(comm)
+    shape = comm.selection().shape
+    names = runnable(comm)
     measured = [(name, nbytes, seconds) for nbytes, name, seconds in measure(comm, names, largest)]
     overhead_s = checking_s(comm)
     as_chosen = [
@@ -84,7 +85,8 @@ def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, fl
     The two paths take turns, and the array is written before each call. Each time is the median of the slowest rank's times.
     """
     x = np.zeros((comm.size, max(1, nbytes // 4 // comm.size)), np.float32)
-    source, call = np.zeros_like(x), getattr(comm, kind)
+    source = np.zeros_like(x)
+    call = getattr(comm, kind)
     times: tuple[list[float], list[float]] = ([], [])
     for _ in range(STAGED_TURNS):
         for limit, samples in zip((1 << 40, 0), times, strict=True):

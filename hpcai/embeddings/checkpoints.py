@@ -44,9 +44,12 @@ class TableCheckpoints:
     """Saves and restores the shards of all ranks. The methods are collective; `Embeddings` documents them."""
 
     def __init__(self, comm: Communicator, shards: dict[str, TableShard], optimizer: str):
-        self.comm, self.shards, self.optimizer = comm, shards, optimizer
+        self.comm = comm
+        self.shards = shards
+        self.optimizer = optimizer
         first = next(iter(shards.values()))
-        self.dtype, self.state_arrays = first.values.dtype, [f"optimizer.{key}" for key in first.state]
+        self.dtype = first.values.dtype
+        self.state_arrays = [f"optimizer.{key}" for key in first.state]
         self.continued: dict[str, int] = {}
         """For each store, the last step that these tables have written to it or were restored from."""
 
@@ -138,7 +141,8 @@ class TableCheckpoints:
 
     def _prepare(self, retention: Retention) -> None:
         """Set aside the checkpoints that these tables do not continue: `restore` would take them for newer ones."""
-        store, last = retention.store, self.continued.get(_address(retention.store), -1)
+        store = retention.store
+        last = self.continued.get(_address(retention.store), -1)
         try:
             store.probe()
             store.discard()
@@ -163,7 +167,8 @@ class TableCheckpoints:
                 yield ArrayRun(array, part.start, np.zeros(part.stop - part.start, self.dtype))
 
     def _require_same_tables(self, reader: CheckpointReader, layout: arena.Layout) -> None:
-        own, theirs = self._identity(layout), reader.meta["identity"]
+        own = self._identity(layout)
+        theirs = reader.meta["identity"]
         pairs = [(field, own[field], theirs[field]) for field in ("dtype", "optimizer")]
         arrays = ([f"{name} {tuple(shape)}" for name, shape in side["parameters"]] + ["(none further)"] for side in (own, theirs))
         pairs += [("array", expected, got) for expected, got in zip(*arrays, strict=False)]

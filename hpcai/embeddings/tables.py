@@ -32,7 +32,8 @@ from hpcai.run.state import Capture
 P = ParamSpec("P")
 T = TypeVar("T")
 
-MAX_ROWS, MAX_WIDTH = 1 << 40, 1 << 16
+MAX_ROWS = 1 << 40
+MAX_WIDTH = 1 << 16
 
 BLOCK_ELEMENTS = 1 << 16
 """Each block of about so many initial values has a random stream of its own, so that a rank draws only its own blocks."""
@@ -104,7 +105,9 @@ class Embeddings:
         self.comm = job.default(comm)
         own_comm = self.comm.split(0)  # so that rows never meet the program's messages
         assert own_comm is not None
-        self._comm, self._optimizer, self._reproducible = own_comm, sgd() if optimizer is None else optimizer, bool(reproducible)
+        self._comm = own_comm
+        self._optimizer = sgd() if optimizer is None else optimizer
+        self._reproducible = bool(reproducible)
         self.steps = 0
         self._shapes, stds, self._dtype = own_comm.on_all(lambda: _checked(shapes, self._optimizer, seed, std, dtype))
         own_comm.require_same(
@@ -248,7 +251,8 @@ class Embeddings:
 
     def _new_shard(self, name: str, seed: int, std: float) -> TableShard:
         shape = self._shapes[name]
-        own, block_rows = self._comm.chunk(shape[0]), BLOCK_ELEMENTS // shape[1]
+        own = self._comm.chunk(shape[0])
+        block_rows = BLOCK_ELEMENTS // shape[1]
         values = np.zeros((own.stop - own.start, shape[1]), self._dtype)
         for first in range(own.start - own.start % block_rows, own.stop, block_rows) if std else ():
             stream = generator(seed, ((zlib.crc32(name.encode()) << 32) + first // block_rows) % 2**64)
@@ -269,7 +273,8 @@ class Embeddings:
         checked = dict.fromkeys(self._shapes, np.zeros(0, np.int64))
         for name, given in ids.items():
             self._require_table(name)
-            array, rows = _as_array(f"ids[{name!r}]", given, "iu", "integers"), self._shapes[name][0]
+            array = _as_array(f"ids[{name!r}]", given, "iu", "integers")
+            rows = self._shapes[name][0]
             if array.size and not 0 <= array.min() <= array.max() < rows:
                 wrong = array.min() if array.min() < 0 else array.max()
                 raise UsageError(f"ids[{name!r}]: expected ids from 0 to {rows - 1:,}, got {wrong:,} on rank {self._comm.rank}")
@@ -282,10 +287,12 @@ class Embeddings:
         if gradient.shape != shape and (gradient.size or ids.size):
             raise UsageError(f"gradients[{name!r}]: expected the shape {shape}, got {gradient.shape}")
         with np.errstate(over="ignore", invalid="ignore"):
-            ids, gradient = ids.reshape(-1), gradient.astype(self._dtype, copy=False).reshape(-1, shape[-1])
+            ids = ids.reshape(-1)
+            gradient = gradient.astype(self._dtype, copy=False).reshape(-1, shape[-1])
             if self._comm.size > 1 and self._reproducible:
                 order = np.argsort(ids, kind="stable")
-                ids, gradient = ids[order], gradient.take(order, 0)
+                ids = ids[order]
+                gradient = gradient.take(order, 0)
             elif self._comm.size > 1:
                 ids, gradient = _sum_by_id(ids, gradient)
         if not np.isfinite(gradient).all():
@@ -303,7 +310,8 @@ class Embeddings:
         Returns: the result of `route`; the (ranks, tables) numbers of ids sent and received; for each table the requested
         indices into this rank's rows.
         """
-        header, failure = np.full((self._comm.size, 1 + len(self._shapes)), FAILED, np.float64), None
+        header = np.full((self._comm.size, 1 + len(self._shapes)), FAILED, np.float64)
+        failure = None
         try:
             routed = route()
             header[:, 0] = code()

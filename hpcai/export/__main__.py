@@ -134,7 +134,8 @@ def _add_ledger(checkpoint: str, form: str, path: Path) -> None:
 
 def _import(source: str, run: Path) -> None:
     """Create a run's folder from a model of transformers: a checkpoint, and the tokenizer's files if tokens are not bytes."""
-    model, folder = gpt2.read(Path(source)), hub.folder_of(source) or Path(source)
+    model = gpt2.read(Path(source))
+    folder = hub.folder_of(source) or Path(source)
     if ignored := config.not_applied(folder):
         message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
         log.warn(message, "hpcai.export")
@@ -176,9 +177,11 @@ def state_dict(weights: Weights) -> dict[str, Array]:
         outputs = matrix.shape[1]
         if layer.kind == "conv2d":
             kernel = layer.settings["kernel"]
-            matrix, channels = matrix.reshape(kernel, kernel, -1, outputs).transpose(3, 2, 0, 1), outputs
+            matrix = matrix.reshape(kernel, kernel, -1, outputs).transpose(3, 2, 0, 1)
+            channels = outputs
         elif channels:  # hpcai flattens images pixel by pixel, torch channel by channel
-            matrix, channels = matrix.reshape(-1, channels, outputs).transpose(2, 1, 0).reshape(outputs, -1), 0
+            matrix = matrix.reshape(-1, channels, outputs).transpose(2, 1, 0).reshape(outputs, -1)
+            channels = 0
         else:
             matrix = matrix.T
         converted[name] = np.ascontiguousarray(matrix)

@@ -76,10 +76,12 @@ def write_factors(
     is_gpt = model.family == "gpt"
     rank = stored.rank
     tensors: dict[str, Array] = {}
-    blocks, modules = "transformer.h" if is_gpt else "model.layers", dict[str, list[str]]()
+    blocks = "transformer.h" if is_gpt else "model.layers"
+    modules = dict[str, list[str]]()
     for layer in (name.removesuffix(f".{lora.LEFT}") for name in factors if name.endswith(lora.LEFT)):
         block, _, short = layer.split("/")
-        left, right = factors[f"{layer}.{lora.LEFT}"].reshape(-1, rank), factors[f"{layer}.{lora.RIGHT}"]
+        left = factors[f"{layer}.{lora.LEFT}"].reshape(-1, rank)
+        right = factors[f"{layer}.{lora.RIGHT}"]
         a, b = (right, left) if short in TRANSPOSED else (left.T, right.T)
         for module, rows in ({GPT2[short]: b} if is_gpt else _llama_modules(short, b, model, kind in JOINED)).items():
             name = f"{blocks}.{int(block.removeprefix('block')) - 1}.{module}"

@@ -37,7 +37,8 @@ def write(weights: Weights, folder: Path) -> None:
         gpt2.write(weights, folder, None)
     else:
         config = config or _llama_config(weights)
-        converted, dtype = tensors(weights), str(config.get("dtype") or config.get("torch_dtype"))
+        converted = tensors(weights)
+        dtype = str(config.get("dtype") or config.get("torch_dtype"))
         with np.errstate(over="ignore"):
             is_exact = dtype in SHORT and all(np.array_equal(x, x.astype(SHORT[dtype])) for x in converted.values())
         if is_exact:
@@ -66,7 +67,8 @@ def tensors(weights: Weights) -> dict[str, Array]:
     for piece in _translated(_original_config(weights) or _llama_config(weights)).pieces:
         if piece.theirs not in converted:
             converted[piece.theirs] = np.empty(piece.shape, np.float32)
-        rows, values = converted[piece.theirs][piece.rows], weights.arrays[piece.ours][tuple(slice(*ends) for ends in piece.box)]
+        rows = converted[piece.theirs][piece.rows]
+        values = weights.arrays[piece.ours][tuple(slice(*ends) for ends in piece.box)]
         rows[...] = values.reshape(rows.shape[::-1]).T if piece.transposed else values.reshape(rows.shape)
     return converted
 

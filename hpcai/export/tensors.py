@@ -27,7 +27,8 @@ def write_tensors(tensors: dict[str, Array], path: Path, metadata: dict[str, str
     """Write a safetensors file that transformers can load too."""
     path.touch()  # raises OSError if the file cannot be written; the package would raise its own error
     mode = path.stat().st_mode
-    package, arrays = import_optional("safetensors"), {key: np.asarray(x, order="C") for key, x in tensors.items()}
+    package = import_optional("safetensors")
+    arrays = {key: np.asarray(x, order="C") for key, x in tensors.items()}
     try:
         import_optional("safetensors.numpy").save_file(arrays, path, {"format": "pt"} | (metadata or {}))
     except package.SafetensorError as error:
@@ -40,7 +41,8 @@ def read_tensors(folder: Path) -> dict[str, Array]:
     files = sorted(folder.glob("*.safetensors"))
     if not files:
         raise CheckpointError(f"{folder} has no safetensors file; transformers write one: model.save_pretrained(folder)")
-    package, tensors = import_optional("safetensors"), dict[str, Array]()
+    package = import_optional("safetensors")
+    tensors = dict[str, Array]()
     for path in files:
         try:
             stored = package.deserialize(path.read_bytes())

@@ -92,15 +92,18 @@ class TextGenerator:
         self, prompt: str | chat.Messages, *, most: int | None = None, stop: str | Sequence[str] = (), **sampling: Any
     ) -> Iterator[str]:
         """Return the pieces of the text that follows a prompt, or of the answer to a conversation."""
-        engine, tokenizer = self._engine, self._tokenizer
+        engine = self._engine
+        tokenizer = self._tokenizer
         with self._raising_everywhere():
             ends: tuple[tuple[int, ...], ...] = ()
             if isinstance(prompt, str):
-                prompt_tokens, hidden = tokenizer.prompt(prompt), frozenset[int]()
+                prompt_tokens = tokenizer.prompt(prompt)
+                hidden = frozenset[int]()
             else:
                 template = self.template
                 prompt_tokens = self._comm.on_root(lambda: template.prompt(tokenizer, prompt))  # a template may read the clock
-                ends, hidden = tuple((token,) for token in template.end_tokens(tokenizer)), tokenizer.special
+                ends = tuple((token,) for token in template.end_tokens(tokenizer))
+                hidden = tokenizer.special
             stop = [stop] if isinstance(stop, str) else [*stop]
             if not all(stop):
                 raise UsageError("a stop sequence is empty; it needs at least one character")

@@ -111,11 +111,14 @@ class ModelRunner:
         restored.mesh.world.on_all(lambda: self._load(pages, model.heads // self.tp.size))
         self._rotaries = {id(branch.heads.rotary): branch.heads.rotary for branch in self.branches if branch.heads}
         self._plans: dict[int, list[Call]] = {}
-        self._buffers, self._tables, self._gathered = self._allocate(1), np.empty(0), np.empty(0, F32)
+        self._buffers = self._allocate(1)
+        self._tables = np.empty(0)
+        self._gathered = np.empty(0, F32)
 
     def embed(self, rows: TokenBatch) -> Array:
         """Return the first layer's activations."""
-        table, own = self.embedding["token"], rows.tokens - self._token_ranges[self.tp.rank].start
+        table = self.embedding["token"]
+        own = rows.tokens - self._token_ranges[self.tp.rank].start
         x: Array = table.take(own, 0, mode="clip").astype(F32, copy=False)
         if self.tp.size > 1:
             x[(own < 0) | (own >= len(table))] = 0
@@ -131,7 +134,8 @@ class ModelRunner:
         if count > len(self._buffers.x):
             self._plans, self._buffers = {}, self._allocate(1 << (count - 1).bit_length())
         if rows.tables is not self._tables or len(self._plans) > MAX_PLANS:
-            self._plans, self._tables = {}, rows.tables
+            self._plans = {}
+            self._tables = rows.tables
         if count not in self._plans:
             self._plans[count] = [call for branch in self.branches for call in self._bind(branch, count)]
         buffers = self._buffers
@@ -146,7 +150,8 @@ class ModelRunner:
     def score(self, x: Array, rows: TokenBatch) -> Array:
         """Return the scores of all tokens after each row of `ends`, (ends, tokens)."""
         assert self.head is not None
-        last, normalised = x[rows.ends], self._buffers.normalised[: len(rows.ends)]
+        last = x[rows.ends]
+        normalised = self._buffers.normalised[: len(rows.ends)]
         self._bind_norm(normalised, last, self.norm)()
         scores = memory.empty((len(last), self._token_ranges[-1].stop), F32)
         if self.tp.size == 1:
@@ -189,8 +194,10 @@ class ModelRunner:
     def _linear(self, name: str, bits: int, adds_bias: bool = True) -> PackedLinear:
         """Return a product whose matrix is not packed yet."""
         layer: Layer = self._layers[name][0]
-        params, shape = self._params(name), layer.parameters[layer.matrix].shape
-        weight, (inputs, outputs) = params[layer.matrix], shape[::-1] if layer.transposed else shape
+        params = self._params(name)
+        shape = layer.parameters[layer.matrix].shape
+        weight = params[layer.matrix]
+        (inputs, outputs) = shape[::-1] if layer.transposed else shape
         bias = np.array(params["bias"], F32) if adds_bias and "bias" in params else None
         return PackedLinear(weight.T if layer.transposed and not callable(weight) else weight, bits, inputs, outputs, bias)
 
@@ -227,8 +234,10 @@ class ModelRunner:
     def _bind(self, branch: ResidualBranch, rows: int) -> Iterator[Call]:
         """Yield the calls that add a branch to the first rows of the buffer x."""
         buffers = self._buffers
-        x, normalised = buffers.x[:rows], buffers.normalised[:rows]
-        wide, narrow = _front(buffers.wide, rows, branch.first.outputs), _front(buffers.narrow, rows, branch.second.inputs)
+        x = buffers.x[:rows]
+        normalised = buffers.normalised[:rows]
+        wide = _front(buffers.wide, rows, branch.first.outputs)
+        narrow = _front(buffers.narrow, rows, branch.second.inputs)
         out = (buffers.summands if x.nbytes <= MAX_INLINE_BYTES else buffers.symmetric)[:rows]
         yield self._bind_norm(normalised, x, branch.norm)
         yield branch.first.bind(wide, normalised)
@@ -250,8 +259,11 @@ class ModelRunner:
         return generation.bind_norm(y, mean, inverse, x, norm["weight"], norm.get("bias"), self._style.epsilon)
 
     def _bind_attention(self, y: Array, x: Array, branch: ResidualBranch) -> Call:
-        buffers, heads, rows = self._buffers, branch.heads, len(x)
-        cache, places = (branch.keys, branch.values), (buffers.slots[:rows], buffers.positions[:rows], self._tables)
+        buffers = self._buffers
+        heads = branch.heads
+        rows = len(x)
+        cache = (branch.keys, branch.values)
+        places = (buffers.slots[:rows], buffers.positions[:rows], self._tables)
         if heads is None:
             return partial(ops.paged_attention_into.unchecked, y, *cache, x, *places)
         angles = buffers.angles[id(heads.rotary)][:rows]

@@ -149,14 +149,17 @@ class Engine:
     def step(self) -> list[TokenOutput]:
         """Compute one batch, and return the new tokens: at most one a request, and one more for each right guess. Collective."""
         self._batches.appendleft(self._scheduler.schedule())
-        batch, finished = self._batches[self.pp.rank], self._batches[-1]
+        batch = self._batches[self.pp.rank]
+        finished = self._batches[-1]
         x = self._forward(batch) if batch is not None and len(batch.rows.tokens) else None
         last = self.pp.rank == self.pp.size - 1
         if self.pp.size > 1:
             self._exchange(None if last else x)
         if finished is None or not finished.sequences:
             return []
-        outputs, rows, wrong = list[TokenOutput](), finished.rows, set[int]()
+        outputs = list[TokenOutput]()
+        rows = finished.rows
+        wrong = set[int]()
         for sequence, end, sampled in zip(finished.sequences, rows.ends, self._sample(finished.sequences, x), strict=True):
             position = int(rows.positions[end])
             if not self._is_running(sequence) or sequence.id in wrong:
@@ -194,7 +197,8 @@ class Engine:
         sampled = np.zeros((len(sequences), 2, 1 + max(sequence.top_logprobs for sequence in sequences)))
         if self.pp.rank == self.pp.size - 1:
             assert scores is not None
-            rank, ranks = self._tp.rank, self._tp.size
+            rank = self._tp.rank
+            ranks = self._tp.size
             own = slice(rank * len(sequences) // ranks, (rank + 1) * len(sequences) // ranks)  # the ranks share the rows
             if sequences[own]:
                 _sample_into(sampled[own], sequences[own], scores[own])
@@ -220,7 +224,8 @@ class Engine:
         """Raise UsageError for the first invalid field of a request."""
         extremes = min(request.prompt, default=0), max(request.prompt, default=0)
         outside = next((token for token in extremes if not 0 <= token < self.vocabulary), None)
-        prompt, fitting = counted(len(request.prompt), "token"), self.room(len(request.prompt))
+        prompt = counted(len(request.prompt), "token")
+        fitting = self.room(len(request.prompt))
         hint = f"; {fitting} would" if fitting > 0 else ""
         problems = [
             (not request.prompt, "the prompt is empty; it needs at least one token"),

@@ -41,7 +41,9 @@ class JsonGrammars:
     """
 
     def __init__(self, tokenizer: bytes = b"", vocabulary: int = 0, end_tokens: Sequence[int] = ()):
-        self._source, self._vocabulary, self._end_tokens = tokenizer, vocabulary, [*end_tokens]
+        self._source = tokenizer
+        self._vocabulary = vocabulary
+        self._end_tokens = [*end_tokens]
         self._tokenizer: Any = None  # built for the first schema
         self._compiled = lru_cache(8)(self._compile)
 

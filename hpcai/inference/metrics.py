@@ -44,7 +44,8 @@ class RegressionMoments(NamedTuple):
 
     def merge(self, other: RegressionMoments) -> RegressionMoments:
         """Return the moments of both parts together."""
-        n, delta = self.n + other.n, other.mean - self.mean
+        n = self.n + other.n
+        delta = other.mean - self.mean
         return RegressionMoments(
             n,
             self.mean + delta * (other.n / n),
@@ -64,7 +65,8 @@ class MetricAccumulator:
 
     def __init__(self, model: Model, classes: int, context: int = 0):
         """classes: of the data, 0 for regression. context: of a text, for which only the loss is counted."""
-        self.classes, self.loss = classes, model.loss
+        self.classes = classes
+        self.loss = model.loss
         self.predicts = not context and (model.loss.counts or not is_external(model))
         square = self.classes <= MAX_CONFUSION_CLASSES
         self.counts: Array | None = None
@@ -120,7 +122,8 @@ def regression_metrics(
         return {}, []
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
         unit = np.asarray(unit)
-        mae, rmse = unit * total.absolute / total.n, unit * np.sqrt(total.squared / total.n)
+        mae = unit * total.absolute / total.n
+        rmse = unit * np.sqrt(total.squared / total.n)
         r2 = np.where(total.spread > 0, 1 - total.squared / total.spread, np.where(total.squared == 0, 1.0, 0.0))
     per_output = np.stack([mae, rmse, r2], 1)
     records = [
@@ -143,7 +146,8 @@ def class_metrics(total: Array | None, names: list[str]) -> dict[str, Any]:
     correct, predicted, support = (total.diagonal(), total.sum(0), total.sum(1)) if square else total
     if not support.sum():
         return {}
-    precision, recall = correct / np.maximum(predicted, 1), correct / np.maximum(support, 1)
+    precision = correct / np.maximum(predicted, 1)
+    recall = correct / np.maximum(support, 1)
     f1 = 2 * correct / np.maximum(predicted + support, 1)
     listed = range(len(names)) if len(names) <= MAX_LISTED else _worst_classes(f1, support, MAX_LISTED)
     columns = zip(precision.tolist(), recall.tolist(), f1.tolist(), support.tolist(), strict=True)
@@ -163,7 +167,8 @@ def format_class_table(summary: dict[str, Any], classes: int) -> str:
     listed = summary.get("classes")
     if not listed:
         return ""
-    show_all, confusion = classes <= MAX_SHOWN, summary.get("confusion")
+    show_all = classes <= MAX_SHOWN
+    confusion = summary.get("confusion")
     if show_all:
         shown = list(range(len(listed)))
     else:

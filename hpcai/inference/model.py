@@ -267,7 +267,8 @@ def _sparse_layer(layer: Layer, params: Any) -> Any:
 
 def sparse_multiply(weight: Array) -> Multiply:
     """Return a function that multiplies rows by a matrix (k, n) that is mostly zero."""
-    packed, (k, n) = pack_pruned(weight), weight.shape
+    packed = pack_pruned(weight)
+    (k, n) = weight.shape
 
     def multiply(x: Array, bias: Array | None) -> Array:
         rows = np.ascontiguousarray(x).reshape(len(x), k)  # checks would go through the packed matrix in each call

@@ -54,7 +54,8 @@ class Predictor(NamedTuple):
     @classmethod
     def local(cls, model: Model, flat: Array) -> Predictor:
         """Return the predictor of a whole model with these flat parameters. It computes in this process, without MPI."""
-        comm, stages = threads.alone(), Stages(model, (slice(0, len(model.layers)),), ((),), ((),))
+        comm = threads.alone()
+        stages = Stages(model, (slice(0, len(model.layers)),), ((),), ((),))
         return cls(Pipeline(stages, comm, flat.dtype, namespace(flat)), models.per_layer(model, flat), comm)
 
     def forward(
@@ -88,7 +89,8 @@ class Predictor(NamedTuple):
 
         window: (1, context) tokens on the host.
         """
-        pp, scores = self.pipeline.comm, np.zeros((1, vocabulary))
+        pp = self.pipeline.comm
+        scores = np.zeros((1, vocabulary))
 
         def keep(y: Array, target: Array | None) -> None:
             scores[:] = gather_columns(self.tp, np.asarray(to_host(y[position : position + 1]), np.float64), vocabulary)
@@ -116,11 +118,15 @@ class Predictor(NamedTuple):
                 on_scores(gather_columns(self.tp, y))
 
         # All batches at once would keep all inputs in memory. Twice as many as there are stages keep a pipeline busy.
-        stages, remaining = self.pipeline.comm.size, iter(batches)
-        targets, loss, correct = 0, 0.0, 0.0
+        stages = self.pipeline.comm.size
+        remaining = iter(batches)
+        targets = 0
+        loss = 0.0
+        correct = 0.0
         while group := list(itertools.islice(remaining, 2 * stages if stages > 1 else 1)):
             group_loss, group_correct = self.forward(group, count)
-            loss, correct = loss + float(group_loss), correct + float(group_correct)
+            loss = loss + float(group_loss)
+            correct = correct + float(group_correct)
             targets += sum(target.size for _, target in group if target is not None)
             group.clear()  # before the next group is read
         weight = float(metrics.weight[0]) if len(metrics.weight) else targets

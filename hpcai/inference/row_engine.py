@@ -61,7 +61,9 @@ class RowEngine:
     used = free = 0
 
     def __init__(self, compute: Callable[[Array], Mapping[str, Array]]):
-        self.compute, self._waiting, self._requested = compute, dict[int, Array](), dict[int, Collection[str]]()
+        self.compute = compute
+        self._waiting = dict[int, Array]()
+        self._requested = dict[int, Collection[str]]()
         self._done = dict[int, list[Mapping[str, Array]]]()
 
     @property
@@ -81,15 +83,18 @@ class RowEngine:
 
     def step(self) -> list[RowOutput]:
         """Compute one batch with the rows of as many requests as fit, and return the outputs of finished requests."""
-        batch, budget = dict[int, Array](), MAX_BATCH_ROWS
+        batch = dict[int, Array]()
+        budget = MAX_BATCH_ROWS
         for id, x in self._waiting.items():
             if budget:
                 batch[id] = x[:budget]
                 budget -= len(batch[id])
-        outputs, offset = self.compute(np.concatenate([*batch.values()])), 0
+        outputs = self.compute(np.concatenate([*batch.values()]))
+        offset = 0
         finished = list[RowOutput]()
         for id, x in batch.items():
-            requested, sliced = self._requested[id] or outputs, {name: y[offset : offset + len(x)] for name, y in outputs.items()}
+            requested = self._requested[id] or outputs
+            sliced = {name: y[offset : offset + len(x)] for name, y in outputs.items()}
             self._done[id].append({name: y if name in requested else _finiteness(y) for name, y in sliced.items()})
             offset += len(x)
             self._waiting[id] = self._waiting[id][len(x) :]

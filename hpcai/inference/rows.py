@@ -243,7 +243,8 @@ def _open_table(source: Any, restored: Restored, selection: RowSelection) -> Par
     if encoding["label"] is None or encoding["columns"] is None:
         raise CheckpointError(f"{restored.path} does not describe the columns of its data, which were too many")
     table = apply.Table(source, encoding, labelled, subset=subset, keep=keep, decimal=decimal, text_encoding=text_encoding)
-    dialect, marks = table.table.dialect, {notation.decimal for notation in table.notations.values()}
+    dialect = table.table.dialect
+    marks = {notation.decimal for notation in table.notations.values()}
     style = CsvStyle()
     if keep and dialect and dialect.delimiter != csv_text.SPACES and not dialect.is_arff:
         style = CsvStyle(dialect.delimiter, "," if "," in marks and dialect.delimiter != "," else ".", dialect.encoding)
@@ -286,7 +287,8 @@ def _open_archive(name: str, named: dict[str, Array], restored: Restored, select
 
 def _open_arrays(name: str, named: dict[str, Array], restored: Restored, selection: RowSelection) -> tuple[int, Take]:
     """Return samples x and maybe their labels y. Raises: DataError for arrays that do not fit the model."""
-    encoding, x = restored.encoding, named["x"]
+    encoding = restored.encoding
+    x = named["x"]
     shape = tuple(encoding["shape"])
     if x.ndim < 1 or (x.shape[1:] or (1,)) != shape or x.dtype.kind not in "buif":
         raise DataError(f"{name}: x is {x.dtype} of shape {x.shape}; the model takes numbers, (n, {', '.join(map(str, shape))})")
@@ -328,7 +330,8 @@ def _open_matrix(name: str, matrix: CsrMatrix, restored: Restored, selection: Ro
 
 
 def _open_text(path: Path, restored: Restored, selection: RowSelection) -> PartedData:
-    tokenizer, context = load_tokenizer(restored.path, restored.inputs.classes), restored.inputs.context
+    tokenizer = load_tokenizer(restored.path, restored.inputs.classes)
+    context = restored.inputs.context
     content = text.content(path)
     cut = text.first_test_byte(content, tokenizer)
     content = {"all": content, "train": content[:cut], "test": content[cut:]}[selection.subset]

@@ -43,9 +43,15 @@ class Sequence:
     def __init__(
         self, id: int, prompt: Iterable[int], max_tokens: int, params: SamplingParams, stop: Collection[tuple[int, ...]]
     ):
-        self.id, self.params, self.stop, self.max_tokens = id, params, stop, max_tokens
-        self.tokens, self.computed, self.generated = list(prompt), 0, 0
-        self.slot, self.pages = -1, list[int]()
+        self.id = id
+        self.params = params
+        self.stop = stop
+        self.max_tokens = max_tokens
+        self.tokens = list(prompt)
+        self.computed = 0
+        self.generated = 0
+        self.slot = -1
+        self.pages = list[int]()
         self.capacity = 0
         self.top_logprobs = 0
         self.matcher: JsonMatcher | None = None
@@ -73,7 +79,8 @@ class Sequence:
 
         Source: Saxena, "Prompt Lookup Decoding", 2023.
         """
-        tokens, most = self.tokens, min(most, self.max_tokens - self.generated - 1)
+        tokens = self.tokens
+        most = min(most, self.max_tokens - self.generated - 1)
         if most < 1 or self.params.temperature or self.matcher:
             return []
         for end in range(self._indexed, len(tokens)):
@@ -115,9 +122,12 @@ class Scheduler:
     def __init__(self, slots: int, pages: int, context_pages: int, max_rows: int, groups: int, guesses: int = 0):
         self.waiting = deque[Sequence]()
         self.running: dict[int, Sequence] = {}
-        self.free_slots, self.free_pages = list(reversed(range(slots))), list(reversed(range(pages)))
+        self.free_slots = list(reversed(range(slots)))
+        self.free_pages = list(reversed(range(pages)))
         self.tables = np.zeros((slots, context_pages), np.int32)
-        self.max_rows, self.groups, self.guesses = max_rows, groups, guesses
+        self.max_rows = max_rows
+        self.groups = groups
+        self.guesses = guesses
         self.turns = itertools.cycle(range(groups))
 
     def remove(self, id: int) -> None:
@@ -136,7 +146,8 @@ class Scheduler:
         group = [sequence for sequence in self.running.values() if sequence.slot % self.groups == turn]
         decoding = [sequence for sequence in group if len(sequence.tokens) - sequence.computed == 1]
         prefilling = (sequence for sequence in group if len(sequence.tokens) - sequence.computed > 1)
-        budget, scheduled = self.max_rows, list[tuple[Sequence, int]]()
+        budget = self.max_rows
+        scheduled = list[tuple[Sequence, int]]()
         for sequence in itertools.chain(decoding, prefilling):
             if count := min(budget, len(sequence.tokens) - sequence.computed):
                 scheduled.append((sequence, count))
@@ -178,7 +189,11 @@ class Scheduler:
 
     def _batch(self, scheduled: Iterable[tuple[Sequence, int]], spare: int) -> ScheduledBatch:
         """Return the batch for so many tokens of each sequence, and up to `spare` guessed tokens."""
-        tokens, slots, positions, ends, sequences = list[int](), list[int](), list[int](), list[int](), list[Sequence]()
+        tokens = list[int]()
+        slots = list[int]()
+        positions = list[int]()
+        ends = list[int]()
+        sequences = list[Sequence]()
         for sequence, count in scheduled:
             tokens += sequence.tokens[sequence.computed : sequence.computed + count]
             slots += [sequence.slot] * count

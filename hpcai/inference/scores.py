@@ -19,7 +19,8 @@ def scores(restored: Restored, x: Array) -> Array:
     """
     rows = _preprocess(restored, np.asarray(x))
     batches = list(restored.predictor.scores(rows))
-    comm, outputs = restored.mesh.pp, outputs_of(restored.encoding)
+    comm = restored.mesh.pp
+    outputs = outputs_of(restored.encoding)
     y = (
         np.concatenate(batches)
         if batches
@@ -30,7 +31,8 @@ def scores(restored: Restored, x: Array) -> Array:
 
 def class_names(restored: Restored) -> list[str] | None:
     """Return the names of the classes in the order of the scores; None for regression."""
-    classes, label = restored.encoding["classes"], restored.encoding.get("label") or {}
+    classes = restored.encoding["classes"]
+    label = restored.encoding.get("label") or {}
     names = [str(value) for value in label.get("values", [])]
     return names + [str(i) for i in range(len(names), classes)] if classes else None
 
@@ -43,7 +45,8 @@ def predictions(restored: Restored, y: Array) -> Array:
 def _preprocess(restored: Restored, x: Array) -> Array:
     """Return samples as the model takes them. Raises: UsageError for another shape, or values that are not finite."""
     encoding = restored.encoding
-    shape, columns = tuple(encoding["shape"]), encoding.get("columns")
+    shape = tuple(encoding["shape"])
+    columns = encoding.get("columns")
     if encoding["context"] or encoding["features"]:
         return np.ascontiguousarray(x, np.int64)
     if x.dtype.kind not in "buif" or x.shape[1:] != shape:

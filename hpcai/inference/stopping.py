@@ -14,14 +14,17 @@ class StopChecker:
     """
 
     def __init__(self, sequences: Sequence[str]):
-        self.sequences, self.stopped, self._held = sequences, False, ""
+        self.sequences = sequences
+        self.stopped = False
+        self._held = ""
 
     def add(self, piece: str) -> str:
         """Return the text that certainly precedes any stop sequence. Of several stop sequences the first complete one counts."""
         text = self._held + piece
         matches = [(start + len(stop), start) for stop in self.sequences if (start := text.find(stop)) >= 0]
         if matches:
-            self.stopped, self._held = True, ""
+            self.stopped = True
+            self._held = ""
             return text[: min(matches)[1]]
         held = max((self._overlap(text, stop) for stop in self.sequences), default=0)
         self._held = text[len(text) - held :]
@@ -29,7 +32,8 @@ class StopChecker:
 
     def end(self) -> str:
         """Return the text that was held back; call this when no more text follows."""
-        held, self._held = self._held, ""
+        held = self._held
+        self._held = ""
         return held
 
     @staticmethod

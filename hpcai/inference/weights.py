@@ -54,9 +54,11 @@ def pack(linears: Sequence[PackedLinear]) -> list[PackedLinear]:
     The matrices follow each other in one buffer, so that the prefetches at the end of a product fetch the next product's weights.
     """
     shapes = [_packed_shape(linear) for linear in linears]
-    flat, packed = memory.empty((sum(map(prod, shapes)),), np.uint8), []
+    flat = memory.empty((sum(map(prod, shapes)),), np.uint8)
+    packed = []
     for linear, shape in zip(linears, shapes, strict=True):
-        part, flat = flat[: prod(shape)].reshape(shape), flat[prod(shape) :]
+        part = flat[: prod(shape)].reshape(shape)
+        flat = flat[prod(shape) :]
         if callable(linear.weight):
             packed.append(linear)
         elif linear.bits == 32:

@@ -86,9 +86,11 @@ class Meter:
 
     def __init__(self, *kinds: Callable[[], Iterable[Counter]], clock: Callable[[], float] = time.monotonic):
         """kinds: functions that return counters, or raise Unmeasured."""
-        self.clock, self.why_not = clock, ""
+        self.clock = clock
+        self.why_not = ""
         self._counters = list[Counter]()
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         try:
             self._counters = [counter for find in kinds for counter in find()]
             self._last, self._read_at = [counter.read() for counter in self._counters], clock()
@@ -124,7 +126,8 @@ class Meter:
     def _advance(self) -> None:
         now = self.clock()
         for i, counter in enumerate(self._counters):
-            current, before = counter.read(), self._last[i]
+            current = counter.read()
+            before = self._last[i]
             if counter.range_uj is not None and (now - self._read_at) * MAX_WATTS * 1e6 > counter.range_uj:
                 raise Unmeasured(f"for {now - self._read_at:.0f} s no counter was read, so one may have wrapped around twice")
             if current < before and counter.range_uj is None:

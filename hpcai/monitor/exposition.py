@@ -35,7 +35,8 @@ class Exposition:
     """
 
     def __init__(self, table: Mapping[str, Metric], always: Mapping[str, str] | None = None):
-        self.always, self.registry = tuple((always or {}).values()), CollectorRegistry()
+        self.always = tuple((always or {}).values())
+        self.registry = CollectorRegistry()
         self._metrics = {name: self._register(name, metric, tuple(always or ())) for name, metric in table.items()}
         self._bound: dict[tuple[str, ...], Any] = {}
 

@@ -58,19 +58,25 @@ class Prometheus:
 
     def __init__(self, run: str, textfile: Path | None, address: tuple[str, int] | None, wait: Callable[[], Wait]):
         """run: the value of the label `run`. address: the host and port to listen on. wait: returns rank 0's current wait."""
-        self.textfile, self.address, self.wait, self.failed = textfile, address, wait, False
+        self.textfile = textfile
+        self.address = address
+        self.wait = wait
+        self.failed = False
         self._exposition = Exposition(TRAINING, {"run": run})
         self._handlers = {
             "ranks": self._compare, "epoch": self._evaluate, "checkpoint": self._save, "recovery": self._recover,
             "failure": self._fail,
         }  # fmt: skip
-        self._steps, self._counting = deque[Event](), threading.Lock()
+        self._steps = deque[Event]()
+        self._counting = threading.Lock()
         self._closed, self._thread = (
             threading.Event(),
             threading.Thread(target=self._write_periodically, name="hpcai metrics", daemon=True),
         )
         self._stop_server: Callable[[], None] = lambda: None
-        self._warned, self._step, self._last = False, 0, dict[str, Any]()
+        self._warned = False
+        self._step = 0
+        self._last = dict[str, Any]()
         self._sums = _StepSums()
         self._published = _StepSums()
         self._is_training = False
@@ -169,7 +175,8 @@ class Prometheus:
         with self._counting:
             sums = dataclasses.replace(self._sums)
             last = dict(self._last)
-        before, self._published = self._published, sums
+        before = self._published
+        self._published = sums
         if sums.steps == before.steps:
             return
         self._advance(self._step, "steps_total")

@@ -33,7 +33,9 @@ class MetricsFile(AppendFile):
 
     def __init__(self, path: Path, after_step: int, backlog: Iterable[dict[str, Any]] = ()):
         super().__init__(path)
-        self.after_step, self._backlog, self._begun = after_step, list(backlog), False
+        self.after_step = after_step
+        self._backlog = list(backlog)
+        self._begun = False
         self.flushed = perf_counter()
         self._records: list[dict[str, Any]] = []
 
@@ -60,7 +62,8 @@ class MetricsFile(AppendFile):
     def flush(self) -> None:
         """Flush the lines, and record the time."""
         self.flushed = perf_counter()
-        records, self._records = self._records, []
+        records = self._records
+        self._records = []
         self.add(_lines(records))
         super().flush()
 
@@ -88,9 +91,11 @@ def _find_resume_point(path: Path, after_step: int) -> tuple[int, int]:
     The search begins at the end, since a long run has a long file.
     """
     with path.open("rb") as file:
-        size, tail = file.seek(0, os.SEEK_END), TAIL_BYTES
+        size = file.seek(0, os.SEEK_END)
+        tail = TAIL_BYTES
         while True:
-            begin, end = file.seek(max(0, size - tail)), size
+            begin = file.seek(max(0, size - tail))
+            end = size
             tail_lines = file.read(size - begin).splitlines(keepends=True)
             for line in reversed(tail_lines[1 if begin else 0 :]):  # the first line may be incomplete
                 step = _step(line) if line.endswith(b"\n") else None

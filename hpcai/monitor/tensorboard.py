@@ -40,7 +40,10 @@ class TensorBoard:
     """
 
     def __init__(self, folder: Path):
-        self.folder, self._shown, self._size, self._warned = folder, 0.0, 0, False
+        self.folder = folder
+        self._shown = 0.0
+        self._size = 0
+        self._warned = False
         self._file: BinaryIO | None = None
         self._is_training = False
         self._unwritten: dict[str, Event] = {}
@@ -86,7 +89,8 @@ class TensorBoard:
     def _write_steps(self) -> None:
         """Write the newest value of each name, under its own step."""
         self._shown = perf_counter()
-        unwritten, self._unwritten = self._unwritten, {}
+        unwritten = self._unwritten
+        self._unwritten = {}
         by_step = defaultdict[int, dict[str, Any]](dict)
         for key, event in unwritten.items():
             by_step[event.step][key] = event.values[key]

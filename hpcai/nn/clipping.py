@@ -69,14 +69,17 @@ def squared_norms(gradients: PerSample) -> Array:
 def _of_convolution(gradients: Convolved) -> Array:
     """Return the squared norms from one image's gradient at a time, or from Gram matrices if an image has few pixels."""
     x, dy, *settings = gradients
-    pixels, m, n = dy.shape[1] * dy.shape[2], gradients.kernel**2 * x.shape[3] // gradients.groups, dy.shape[3]
+    pixels = dy.shape[1] * dy.shape[2]
+    m = gradients.kernel**2 * x.shape[3] // gradients.groups
+    n = dy.shape[3]
     squares = np.empty(len(x))
     if gradients.groups == 1 and 2 * pixels * (m + n) < m * n:
         for block in _blocks(len(x), pixels * m):
             fields = ops.im2col_into(buffer((len(x[block]) * pixels, m), x), x[block], *settings[:3])
             squares[block] = squared_norms([OuterProducts(fields.reshape(-1, pixels, m), dy[block].reshape(-1, pixels, n))])
         return squares
-    weight, bias = buffer((m, n), x), buffer((n,), x)
+    weight = buffer((m, n), x)
+    bias = buffer((n,), x)
     for i in range(len(x)):
         ops.conv2d_gradients_into.trusted(weight, bias, dy[i : i + 1], x[i : i + 1], *settings)
         squares[i] = np.vdot(weight, weight)

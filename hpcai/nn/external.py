@@ -180,9 +180,11 @@ def difference(summed: Callable[[slice], list[Array]], count: int) -> tuple[floa
 
     summed: returns the summed loss of a slice of samples, followed by its gradients.
     """
-    everything, bounds = slice(0, count), [count * i // PARTS for i in range(PARTS + 1)]
+    everything = slice(0, count)
+    bounds = [count * i // PARTS for i in range(PARTS + 1)]
     with np.errstate(all="ignore"):
-        whole, parts = summed(everything), [summed(slice(a, b)) for a, b in itertools.pairwise(bounds) if a < b]
+        whole = summed(everything)
+        parts = [summed(slice(a, b)) for a, b in itertools.pairwise(bounds) if a < b]
         if _is_sum(whole, parts) or not _is_sum(whole, [summed(everything)]):  # the latter if the loss is random
             return None
     return float(whole[0]), float(sum(part[0] for part in parts))
@@ -222,7 +224,10 @@ class _Call:
     """A forward pass that the loss completes, since only the loss gets the targets."""
 
     def __init__(self, functions: Functions, params: Params, x: Array, training: bool):
-        self.functions, self.params, self.x, self.training = functions, params, x, training
+        self.functions = functions
+        self.params = params
+        self.x = x
+        self.training = training
         self.gradients: dict[str, Array] = {}
 
 

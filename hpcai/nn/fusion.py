@@ -78,7 +78,8 @@ def _as_one(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[L
 
     @dims(4)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        dx, weight = buffer(cache["x"].shape, dy), contiguous(params["weight"])
+        dx = buffer(cache["x"].shape, dy)
+        weight = contiguous(params["weight"])
         return ops.conv2d_backward_into(dx, contiguous(dy), weight, *sizes, kept.get("winner"), kept.get("y"))
 
     identities = (layer._replace(forward=lambda params, cache, x: x, backward=keep) for layer, _ in after.values())

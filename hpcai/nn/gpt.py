@@ -76,7 +76,8 @@ def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = WHOLE) -> Mode
 
 
 def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[Layer, ...]:
-    heads, width = split.share(shape.heads), shape.width
+    heads = split.share(shape.heads)
+    width = shape.width
     d = shape.head_width
     local_heads = heads.stop - heads.start
     weight = Parameter((3 * local_heads * d, width), 0.02, "normal", (3, shape.heads, d, width), (slice(None), heads))

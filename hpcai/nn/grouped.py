@@ -49,14 +49,16 @@ class Heads(NamedTuple):
 
 def attention(name: str, heads: Heads, context: int) -> Layer:
     """Causal self-attention with rotary positions. x: (rows, kv_heads * (group + 2) * d); y: (rows, kv_heads * group * d)."""
-    count, by_kernel = heads.kv_heads * heads.group, not heads.cap and not 0 < heads.window < context
+    count = heads.kv_heads * heads.group
+    by_kernel = not heads.cap and not 0 < heads.window < context
 
     @remembered
     def angles(dtype: np.dtype, xp: Any) -> list[Array]:
         return [to_library(table, xp) for table in heads.rotary.at(np.arange(context), dtype)]
 
     def forward_on_gpu(cache: Cache, x: Array) -> Array:
-        dtype, spans = accumulation_dtype(x.dtype), cache.get("spans")
+        dtype = accumulation_dtype(x.dtype)
+        spans = cache.get("spans")
         qkv = heads.grouped(buffer(x.shape, x))
         ops.rotate_into(qkv, heads.grouped(x), *angles(dtype, namespace(x)), spans, heads.scale)
         y = buffer((len(x), count * heads.width), x)
@@ -77,7 +79,8 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         if namespace(x) is not np:
             return forward_on_gpu(cache, x)
-        y, qkv = buffer((len(x), count * heads.width), x), buffer((len(x), 3 * count * heads.width), x)
+        y = buffer((len(x), count * heads.width), x)
+        qkv = buffer((len(x), 3 * count * heads.width), x)
         cache["qkv"] = ops.rotary_into(qkv, heads.grouped(x), *angles(x.dtype, np), heads.scale)
         if not by_kernel:
             return _attend(y, qkv, heads, context)
@@ -88,7 +91,8 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         if namespace(dy) is not np:
             return backward_on_gpu(cache, dy)
-        dqkv, dx = buffer(cache["qkv"].shape, dy), buffer((len(dy), (count + 2 * heads.kv_heads) * heads.width), dy)
+        dqkv = buffer(cache["qkv"].shape, dy)
+        dx = buffer((len(dy), (count + 2 * heads.kv_heads) * heads.width), dy)
         if by_kernel:
             ops.attention_backward_into(dqkv, dy, cache["y"], cache["norms"], cache["qkv"], count)
         else:
@@ -108,14 +112,17 @@ def _by_head(x: Array, heads: Heads, context: int) -> Array:
 
 def _probabilities(q: Array, k: Array, heads: Heads) -> Iterator[tuple[slice, slice, Array, Any]]:
     """Yield for a sequence some queries, the keys that they see, their probabilities, and the slope of scores by q k^T."""
-    context, window = q.shape[1], heads.window or q.shape[1]
+    context = q.shape[1]
+    window = heads.window or q.shape[1]
     for first in range(0, context, QUERIES_AT_ONCE):
         queries = slice(first, min(first + QUERIES_AT_ONCE, context))
-        keys, slope = slice(max(0, first + 1 - window), queries.stop), 1 / sqrt(heads.width)
+        keys = slice(max(0, first + 1 - window), queries.stop)
+        slope = 1 / sqrt(heads.width)
         scores = q[:, queries] @ k[:, keys].transpose(0, 2, 1) * slope
         if heads.cap:
             tanh = np.tanh(scores / heads.cap)
-            scores, slope = heads.cap * tanh, (1 - tanh * tanh) * slope
+            scores = heads.cap * tanh
+            slope = (1 - tanh * tanh) * slope
         distance = np.arange(context)[queries, None] - np.arange(context)[keys]
         scores[:, (distance < 0) | (distance >= window)] = -np.inf
         p = np.exp(scores - scores.max(2, keepdims=True))
@@ -153,7 +160,8 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         if namespace(x) is not np:
-            y, inverse = buffer(x.shape, x), buffer(heads.grouped(x).shape[:3], x, accumulation_dtype(x.dtype))
+            y = buffer(x.shape, x)
+            inverse = buffer(heads.grouped(x).shape[:3], x, accumulation_dtype(x.dtype))
             cache["x"], cache["inverse"] = heads.grouped(x), inverse
             ops.head_norm_into(heads.grouped(y), inverse, cache["x"], params["query"], params["key"], offset, epsilon)
             return y
@@ -177,7 +185,8 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         if namespace(dy) is not np:
-            dx, weights = buffer(dy.shape, dy), (params["query"], params["key"])
+            dx = buffer(dy.shape, dy)
+            weights = (params["query"], params["key"])
             ops.head_norm_backward_into(heads.grouped(dx), heads.grouped(dy), cache["x"], cache["inverse"], *weights, offset)
             return dx
         dx = dy.copy()

@@ -347,13 +347,15 @@ def conv2d(
         raise UsageError(
             f"layer {name!r}: expected a number of groups that divides {inputs} inputs and {outputs} outputs, got {groups}"
         )
-    fan_in, sizes = kernel * kernel * inputs // groups, (kernel, pad, stride, groups)
+    fan_in = kernel * kernel * inputs // groups
+    sizes = (kernel, pad, stride, groups)
     bound = 1 / sqrt(fan_in)
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x
-        b, (h, w) = len(x), ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
+        b = len(x)
+        (h, w) = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
         if min(h, w) < 1:
             raise ValueError(f"conv2d: expected padded images at least as large as the kernel of {kernel}, got {x.shape[1:3]}")
         if callable(params["weight"]):
@@ -363,7 +365,8 @@ def conv2d(
 
     def by_function(params: Params, x: Array, pixels: int) -> Array:
         """Multiply by a weight that is a function. It gives all outputs for each group, which keeps its own."""
-        cols, y = buffer((pixels, fan_in), x), buffer((pixels, groups, outputs // groups), x)
+        cols = buffer((pixels, fan_in), x)
+        y = buffer((pixels, groups, outputs // groups), x)
         for g in range(groups):
             own = contiguous(x.reshape(*x.shape[:3], groups, x.shape[3] // groups)[:, :, :, g])
             products = multiplied(ops.im2col_into(cols, own, kernel, pad, stride), params["weight"], outputs, bias=params["bias"])
@@ -378,7 +381,8 @@ def conv2d(
 
     @dims(4)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        dy, weight = contiguous(dy), contiguous(params["weight"])
+        dy = contiguous(dy)
+        weight = contiguous(params["weight"])
         return ops.conv2d_backward_into(buffer(cache["x"].shape, dy), dy, weight, *sizes, 1, None, None)
 
     shapes = {"weight": Parameter((fan_in, outputs), bound), "bias": Parameter((outputs,), bound)}

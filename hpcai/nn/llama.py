@@ -73,7 +73,8 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = WHOLE) 
         return layers.product(name, weight, bias if name.rpartition("/")[2] in style.biases else None, split.place == 0)
 
     def branch(name: str, *inner: Layer) -> tuple[Layer, ...]:
-        before, after = [norm(f"{name}/norm"), *split.gather(f"{name}/gather")], [*split.scatter(f"{name}/scatter")]
+        before = [norm(f"{name}/norm"), *split.gather(f"{name}/gather")]
+        after = [*split.scatter(f"{name}/scatter")]
         after += [norm(f"{name}/post_norm")] * style.post_norms
         after.append(sequence.dropout(f"{name}/dropout", shape.dropout, seed, next(mask), shape.context, width, split))
         return sequence.residual(name, *before, *inner, *after, in_place=True)
@@ -89,7 +90,8 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = WHOLE) 
         *[grouped.scaled("embedding/scale", style.embedding_scale)] * (style.embedding_scale != 1),
     ]
     for i in range(1, shape.layers + 1):
-        name, heads = f"block{i}/attention", windowed if style.window and i not in style.full_blocks else full
+        name = f"block{i}/attention"
+        heads = windowed if style.window and i not in style.full_blocks else full
         parts += branch(
             name,
             first_product(f"{name}/qkv", (shape.kv_heads * (group + 2) * d,), (rows_of_heads(group + 2),)),

@@ -98,10 +98,12 @@ def with_sample_weights(loss: Loss) -> Loss:
     """
 
     def evaluate(dy: Array, y: Array, x: Array, both: Array, scale: float) -> tuple[float, int]:
-        xp, is_regression = namespace(y), loss.name == "mean_squared_error"
+        xp = namespace(y)
+        is_regression = loss.name == "mean_squared_error"
         if both.ndim < 2 or (is_regression and both.shape == y.shape):  # targets without weights, as in a rehearsal
             return loss.evaluate(dy, y, both, scale)
-        target, weights = xp.ascontiguousarray(both[:, :-1]) if is_regression else both[:, 0].astype(np.int64), both[:, -1]
+        target = xp.ascontiguousarray(both[:, :-1]) if is_regression else both[:, 0].astype(np.int64)
+        weights = both[:, -1]
         _, correct = loss.evaluate(dy, y, target, scale)
         dy *= weights[:, None].astype(dy.dtype)
         if is_regression:
@@ -160,7 +162,8 @@ def token_cross_entropy(split: Split = WHOLE, tokens: int = 256) -> Loss:
         xp = namespace(y)
         top = split.max_into(ops.row_max_into(xp.empty(len(y), accumulation_dtype(y.dtype)), y))
         both = xp.empty((2, len(y)))
-        sums, picked = both[0], both[1]
+        sums = both[0]
+        picked = both[1]
         ops.exponentials_into(dy, sums, picked, y, top, labels, first)
         split.sum_into(both)
         ops.cross_entropy_backward_into(dy, sums, labels, first, scale)

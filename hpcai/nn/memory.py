@@ -96,7 +96,8 @@ class _Slabs:
                 mapped.madvise(mmap.MADV_HUGEPAGE)
                 slab = np.frombuffer(mapped, np.uint8)
                 self.rest = slab[-slab.ctypes.data % HUGE_PAGE :]
-            block, self.rest = self.rest[:size], self.rest[size + GAP :]
+            block = self.rest[:size]
+            self.rest = self.rest[size + GAP :]
             return block
 
 

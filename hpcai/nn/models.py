@@ -80,7 +80,8 @@ def _distinct(parts: Sequence[Layer]) -> tuple[Layer, ...]:
         number = 2
         name = layer.name
         while name in by_name:
-            name, number = f"{layer.name}-{number}", number + 1
+            name = f"{layer.name}-{number}"
+            number = number + 1
         by_name[name] = layer if name == layer.name else layer._replace(name=name)
     return tuple(by_name.values())
 
@@ -99,7 +100,8 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
     """
     numbered = dict(zip(_owned_parameters(model.layers), model.numbers, strict=True))
     names = {layer.name for span in spans for layer in model.layers[span]}
-    kept, numbers = [], []
+    kept = []
+    numbers = []
     for layer in (layer for span in spans for layer in model.layers[span]):
         owner = layer.shares_parameters_with or layer.name
         if layer.shares_parameters_with not in names:
@@ -148,7 +150,9 @@ def cnn(
     parts = [first]
     for i, k in enumerate(channels, start=1):
         parts += [layers.conv2d(f"conv{i}", c, k), layers.max_pool(f"pool{i}"), layers.relu(f"relu{i}")]
-        h, w, c = h // 2, w // 2, k
+        h = h // 2
+        w = w // 2
+        c = k
     parts += [
         layers.flatten((h, w, c)),
         layers.linear("linear1", h * w * c, width),
@@ -227,7 +231,8 @@ def pieces(model: Model, whole: Model) -> list[tuple[str, tuple[int, ...], list[
     Returns: for each array the whole array's name and shape, the piece's (start, stop) in each dim, and its offset in the flat
         buffer.
     """
-    by_number, boxes = dict(zip(whole.numbers, parameters(whole), strict=True)), []
+    by_number = dict(zip(whole.numbers, parameters(whole), strict=True))
+    boxes = []
     for parameter, number, slot in zip(parameters(model).values(), model.numbers, model.layout.slots, strict=True):
         shape = parameter.whole or parameter.shape
         cuts = (*parameter.part, *[ALL] * (len(shape) - len(parameter.part)))
@@ -322,7 +327,8 @@ def backward(
     deferred: compute no gradients of parameters, but append each layer's index and dy to this list, for `gradients`. Without
     `deferred`, caches are emptied on the way. onward, later: earlier names of need_input_grad and deferred.
     """
-    need_input_grad, deferred = need_input_grad or onward, later if deferred is None else deferred
+    need_input_grad = need_input_grad or onward
+    deferred = later if deferred is None else deferred
     indices = range(*span.indices(len(model.layers)))
     first = indices.start if need_input_grad else next((i for i in indices if model.layers[i].parameters), indices.start)
     if deferred is None:

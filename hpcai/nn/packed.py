@@ -66,7 +66,8 @@ def _within_sequences(layer: Layer) -> Layer:
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         if "packing" not in cache or not len(x):
             return layer.forward(params, cache, x)
-        make, heads = ATTENTIONS[layer.kind], layer.settings["heads"]
+        make = ATTENTIONS[layer.kind]
+        heads = layer.settings["heads"]
         cache["each"] = [(rows, make(layer.name, heads, rows.stop - rows.start), {}) for rows in cache["packing"].sequences]
         return joined([part.forward(params, own, x[rows]) for rows, part, own in cache["each"]])
 

@@ -57,13 +57,16 @@ def _row_sums(x: Array) -> Array:
 
 
 def _matrix(done: LayerPass, x: Array, dy: Array) -> dict[str, PerSample]:
-    x, dy, layer = done.by_sample(x), done.by_sample(dy), done.layer
+    x = done.by_sample(x)
+    dy = done.by_sample(dy)
+    layer = done.layer
     weight: dict[str, PerSample] = {layer.matrix: [OuterProducts(dy, x) if layer.transposed else OuterProducts(x, dy)]}
     return weight | ({"bias": _row_sums(dy)} if "bias" in layer.parameters else {})
 
 
 def _convolution(done: LayerPass) -> dict[str, PerSample]:
-    dy, settings = np.ascontiguousarray(done.dy), done.layer.settings
+    dy = np.ascontiguousarray(done.dy)
+    settings = done.layer.settings
     return {"weight": Convolved(done.cache["x"], dy, **settings), "bias": _row_sums(done.by_sample(dy))}
 
 
@@ -74,11 +77,14 @@ def _group_norm(done: LayerPass) -> dict[str, PerSample]:
 
 
 def _embedding(done: LayerPass) -> dict[str, PerSample]:
-    dy, vocabulary = done.by_sample(done.dy), done.layer.parameters["token"].part[0]
-    tokens, own_dy = done.cache["x"].reshape(done.samples, -1), dy
+    dy = done.by_sample(done.dy)
+    vocabulary = done.layer.parameters["token"].part[0]
+    tokens = done.cache["x"].reshape(done.samples, -1)
+    own_dy = dy
     if done.split.parts > 1:
         is_own = (vocabulary.start <= tokens) & (tokens < vocabulary.stop)
-        tokens, own_dy = np.where(is_own, tokens - vocabulary.start, 0), np.where(is_own[:, :, None], dy, 0)
+        tokens = np.where(is_own, tokens - vocabulary.start, 0)
+        own_dy = np.where(is_own[:, :, None], dy, 0)
     gradients: dict[str, PerSample] = {"token": [OuterProducts(tokens, own_dy)]}
     if (position := done.layer.parameters.get("position")) is not None:
         context = dy.shape[1]

@@ -75,14 +75,16 @@ def n_m_mask(importance: Array, keep: int, group: int, inputs_last: bool) -> Arr
     array([[0, 1, 1, 0],
            [0, 1, 1, 0]])
     """
-    xp, rows = namespace(importance), importance.reshape(-1, importance.shape[-1])
+    xp = namespace(importance)
+    rows = importance.reshape(-1, importance.shape[-1])
     rows = rows if inputs_last else rows.T
     outputs, inputs = rows.shape
     groups = xp.full((outputs, -(-inputs // group) * group), -np.inf, rows.dtype)
     groups[:, :inputs] = rows
     groups = groups.reshape(-1, group)
     bound = xp.sort(groups, 1)[:, group - keep, None]
-    above, equal = groups > bound, groups == bound
+    above = groups > bound
+    equal = groups == bound
     pruned = ~(above | (equal & (equal.cumsum(1) <= keep - above.sum(1, keepdims=True))))
     pruned = pruned.reshape(outputs, -1)[:, :inputs]
     return (pruned if inputs_last else pruned.T).reshape(importance.shape)
@@ -105,8 +107,11 @@ def bounds(
     >>> [float(bound) for bound in bounds([[np.array([3, -1, 2, 0.5])]], 0.5, np.dtype(float), np.abs)]
     [1.0]
     """
-    unsigned, scale = np.dtype(f"u{dtype.itemsize}"), 8 * dtype.itemsize
-    position, prefix, prunes_any = np.zeros(len(groups), np.int64), np.zeros(len(groups), unsigned), np.zeros(len(groups), bool)
+    unsigned = np.dtype(f"u{dtype.itemsize}")
+    scale = 8 * dtype.itemsize
+    position = np.zeros(len(groups), np.int64)
+    prefix = np.zeros(len(groups), unsigned)
+    prunes_any = np.zeros(len(groups), bool)
     for shift in range(scale - 8, -8, -8):  # byte by byte, from the first
         counts = np.zeros((len(groups), 256), np.int64)
         for i, group in enumerate(groups):
@@ -127,13 +132,15 @@ def bounds(
 
 def _ordered(x: Array, unsigned: np.dtype) -> Array:
     """Return unsigned integers that sort like the floats: their bits with the sign flipped, or all flipped if negative."""
-    bits, sign = x.view(unsigned), unsigned.type(1 << (8 * unsigned.itemsize - 1))
+    bits = x.view(unsigned)
+    sign = unsigned.type(1 << (8 * unsigned.itemsize - 1))
     return namespace(x).where(bits & sign, ~bits, bits | sign)
 
 
 def _counts(bits: Array, prefix: int, shift: int) -> Array:
     """Return the histogram, (256,), of the next byte of the integers that begin with the bits of `prefix`."""
-    xp, kind = namespace(bits), bits.dtype.type
+    xp = namespace(bits)
+    kind = bits.dtype.type
     if shift + 8 < 8 * bits.itemsize:
         bits = bits[bits >> kind(shift + 8) == kind(prefix >> (shift + 8))]
     return to_host(xp.bincount((bits >> kind(shift)).astype(np.uint8), minlength=256))

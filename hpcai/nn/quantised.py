@@ -89,14 +89,17 @@ def rounded(weight: Array, dtype: np.dtype, axis: int, group: int = 0, narrows: 
     reduces the error (see CLIP_FRACTIONS).
     """
     x = np.asarray(weight, np.float32) if axis == 0 else np.asarray(weight, np.float32).T
-    group, largest = group or max(1, len(x)), np.float32(LARGEST[dtype])
+    group = group or max(1, len(x))
+    largest = np.float32(LARGEST[dtype])
     x = np.concatenate([x, np.zeros((-len(x) % group, x.shape[1]), np.float32)]).reshape(-1, group, x.shape[1])
     peak = np.abs(x).max(1, keepdims=True)
-    best, best_error = np.ones_like(peak), np.full_like(peak, np.inf)
+    best = np.ones_like(peak)
+    best_error = np.full_like(peak, np.inf)
     for fraction in CLIP_FRACTIONS if narrows else CLIP_FRACTIONS[:1]:
         scale = scale_of(peak * fraction, largest)
         error = ((x - _levels(x, scale, largest) * scale) ** 2).sum(1, keepdims=True)
-        best, best_error = np.where(error < best_error, scale, best), np.minimum(error, best_error)
+        best = np.where(error < best_error, scale, best)
+        best_error = np.minimum(error, best_error)
     levels = _levels(x, best, largest).reshape(-1, x.shape[2])[: weight.shape[axis]].astype(np.int8).astype(dtype)
     scales = best[:, 0]
     return (levels, scales) if axis == 0 else (np.ascontiguousarray(levels.T), np.ascontiguousarray(scales.T))
@@ -110,7 +113,8 @@ def scale_of(top: Array, largest: np.floating) -> Array:
 
 def scale_and_zero(low: float, high: float) -> tuple[float, float]:
     """Return the scale and zero point of uint8 levels for a range. The range is widened to include 0, so that 0 is exact."""
-    low, high = min(low, 0.0), max(high, 0.0)
+    low = min(low, 0.0)
+    high = max(high, 0.0)
     scale = float(np.float32((high - low) / 255)) or 1.0
     return scale, float(np.rint(-low / scale))
 
@@ -185,7 +189,8 @@ def _part(parameter: Parameter, x: Array, scale: Array | None, group: int) -> tu
     rows = np.arange(prod(x.shape[:-1])).reshape(x.shape[:-1])[parameter.part].reshape(-1)  # the indices of this rank's rows
     if len(scale) == prod(x.shape[:-1]):
         return shard, scale[rows]
-    first, last = rows[0] // group, rows[-1] // group
+    first = rows[0] // group
+    last = rows[-1] // group
     if rows[0] % group and first != last:
         return dequantise(x, scale, group)[parameter.part].reshape(parameter.shape), None
     return shard, scale[first : last + 1]
@@ -202,7 +207,8 @@ def multiplying(levels: Array, scales: Array, inputs: Array) -> Multiply:
     """Return a function that rounds its input rows to uint8 and multiplies them by an int8 matrix, (k, n)."""
     k, n = levels.shape
     packed = ops.pack_levels_into(np.empty(ops.packed_levels(k, n), np.uint8), levels)
-    scale, zero = float(inputs[0]), int(inputs[1])
+    scale = float(inputs[0])
+    zero = int(inputs[1])
 
     def multiply(x: Array, bias: Array | None) -> Array:
         return ops.level_product_into(buffer((len(x), n), x), np.ascontiguousarray(x), packed, scales, scale, zero, bias)

@@ -86,7 +86,8 @@ def _quantising(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> 
         return layer.forward(rounded(params), cache, x)
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
-        dx, inside = layer.backward(rounded(params), cache, dy), cache.get("inside")
+        dx = layer.backward(rounded(params), cache, dy)
+        inside = cache.get("inside")
         return dx if inside is None else namespace(dx).multiply(dx, inside, out=dx)
 
     return layer._replace(forward=forward, backward=backward)
@@ -95,7 +96,8 @@ def _quantising(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> 
 def _require_whole_scales(layer: Layer, name: str, form: Form) -> None:
     parameter = layer.parameters[layer.matrix]
     whole = parameter.whole or parameter.shape
-    inputs, local_inputs = prod(whole[-1:] if layer.transposed else whole[:-1]), parameter.shape[form.axis]
+    inputs = prod(whole[-1:] if layer.transposed else whole[:-1])
+    local_inputs = parameter.shape[form.axis]
     if local_inputs != inputs and (not form.group or local_inputs % form.group):
         which = f"each {form.group}" if form.group else "all"
         raise UsageError(
@@ -106,7 +108,8 @@ def _require_whole_scales(layer: Layer, name: str, form: Form) -> None:
 
 def rounded_weight(weight: Array, form: Form) -> Array:
     """Return a 2-D weight after rounding: the same values as from `quantised.rounded` without clipping."""
-    xp, largest = namespace(weight), np.float32(quantised.LARGEST[form.dtype])
+    xp = namespace(weight)
+    largest = np.float32(quantised.LARGEST[form.dtype])
     rounded = buffer(weight.shape, weight, np.float32)
     x, into = (array.T if form.axis else array for array in (weight.astype(np.float32, copy=False), rounded))
     group = form.group or len(x)
@@ -125,7 +128,8 @@ def rounded_inputs(x: Array, below: Any, above: Any) -> tuple[Array, Array | Non
     if not below and not above:
         return x, None
     scale, zero = quantised.scale_and_zero(-float(below), float(above))
-    xp, step = namespace(x), x.dtype.type(scale)
+    xp = namespace(x)
+    step = x.dtype.type(scale)
     levels = xp.divide(x, step, out=buffer(x.shape, x))
     xp.rint(levels, out=levels)
     clipped = xp.clip(levels, -zero, 255 - zero, out=buffer(x.shape, x))

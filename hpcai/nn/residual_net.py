@@ -58,10 +58,14 @@ def resnet(
     layers.require_sizes("resnet", blocks=blocks)
     first, (h, w, c) = models.as_images("resnet", inputs, image_channels, 2)
     parts = [first, layers.conv2d("stem", c, channels[0]), layers.max_pool("pool")]
-    h, w, c = h // 2, w // 2, channels[0]
+    h = h // 2
+    w = w // 2
+    c = channels[0]
     for i, k in enumerate(k for k in channels for _ in range(blocks)):
-        name, stride = f"block{i + 1}", 2 if i and i % blocks == 0 else 1
-        h, w = -(-h // stride), -(-w // stride)
+        name = f"block{i + 1}"
+        stride = 2 if i and i % blocks == 0 else 1
+        h = -(-h // stride)
+        w = -(-w // stride)
         dropped = [sequence.sample_dropout(f"{name}/dropout", dropout, h * w * k, number=i)] if dropout else []
         parts += _block(name, c, k, stride, dropped)
         c = k

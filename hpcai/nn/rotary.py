@@ -33,14 +33,16 @@ class Rotary(NamedTuple):
 def _llama3(plain: Array, settings: RopeSettings) -> Rotary:
     """Divide low frequencies by the factor, keep high ones, blend in between. Source: Grattafiori et al., arXiv:2407.21783."""
     turns = settings["original_max_position_embeddings"] / (2 * pi / plain)
-    low, high = settings["low_freq_factor"], settings["high_freq_factor"]
+    low = settings["low_freq_factor"]
+    high = settings["high_freq_factor"]
     kept = np.clip((turns - low) / ((high - low) or 1e-3), 0, 1)
     return Rotary((1 - kept) * plain / settings["factor"] + kept * plain)
 
 
 def _yarn(plain: Array, settings: RopeSettings) -> Rotary:
     """Blend like `_llama3`, but by a pair's number, and sharpen attention. Source: Peng et al., arXiv:2309.00071."""
-    factor, context = settings["factor"], settings["original_max_position_embeddings"]
+    factor = settings["factor"]
+    context = settings["original_max_position_embeddings"]
 
     def pair_with(turns: float) -> float:
         return len(plain) * log(context / (2 * pi * turns)) / log(settings["rope_theta"])
@@ -48,12 +50,16 @@ def _yarn(plain: Array, settings: RopeSettings) -> Rotary:
     def sharpened(by: float) -> float:
         return 1 + 0.1 * by * log(max(factor, 1))
 
-    low, high = pair_with(settings.get("beta_fast") or 32), pair_with(settings.get("beta_slow") or 1)
+    low = pair_with(settings.get("beta_fast") or 32)
+    high = pair_with(settings.get("beta_slow") or 1)
     if settings.get("truncate", True):
-        low, high = floor(low), ceil(high)
-    low, high = max(low, 0), min(high, 2 * len(plain) - 1)
+        low = floor(low)
+        high = ceil(high)
+    low = max(low, 0)
+    high = min(high, 2 * len(plain) - 1)
     scaled = np.clip((np.arange(len(plain), dtype=F32) - low) / ((high - low) or 1e-3), 0, 1)
-    above, below = settings.get("mscale"), settings.get("mscale_all_dim")
+    above = settings.get("mscale")
+    below = settings.get("mscale_all_dim")
     default = sharpened(above) / sharpened(below) if above and below else sharpened(1)
     return Rotary(plain / factor * scaled + plain * (1 - scaled), settings.get("attention_factor") or default)
 

@@ -114,7 +114,8 @@ def norm(name: str, width: int, kind: str = "layer", split: Split = WHOLE, epsil
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         dtype = accumulation_dtype(x.dtype)
-        mean, inverse = buffer((len(x),), x, dtype), buffer((len(x),), x, dtype)
+        mean = buffer((len(x),), x, dtype)
+        inverse = buffer((len(x),), x, dtype)
         cache["x"], cache["mean"], cache["inverse"] = x, mean, inverse
         return ops.layer_norm_into(buffer(x.shape, x), mean, inverse, x, params["weight"], params.get("bias"), epsilon, offset)
 
@@ -241,7 +242,8 @@ def residual(name: str, *inner: Layer, shortcut: Sequence[Layer] = (), in_place:
 
     def swap(key: str) -> Pass:
         def swapped(params: Params, cache: Cache, x: Array) -> Array:
-            other, cache[key] = cache[key], x
+            other = cache[key]
+            cache[key] = x
             return other
 
         return swapped

@@ -26,7 +26,9 @@ def inferred(parts: Sequence[Layer], inputs: tuple[int, ...] | None) -> list[Lay
             "write nn.sequential(..., inputs=data.shape)"
         )
     x = np.zeros((1, *inputs), np.int64 if parts[0].kind == "embedding" else np.float32)
-    waiting, built, caches = [*reversed(parts)], [], dict[str, Cache]()
+    waiting = [*reversed(parts)]
+    built = []
+    caches = dict[str, Cache]()
     while waiting:
         layer = waiting.pop()
         if layer.build:

@@ -23,7 +23,8 @@ def taught(loss: Loss, scores: Callable[[Array], Array], temperature: float, wei
 
     def evaluate(dy: Array, y: Array, x: Array, target: Array, scale: float) -> tuple[float, int]:
         hard, correct = loss.evaluate(dy, y, target, (1 - weight) * scale)
-        xp, t = namespace(y), y.dtype.type(temperature)
+        xp = namespace(y)
+        t = y.dtype.type(temperature)
         log_p, log_q = (_log_softmax(logits / t) for logits in (scores(x), y))
         p = xp.exp(log_p)
         soft = temperature**2 * (p * (log_p - log_q)).sum()

@@ -48,7 +48,8 @@ def count_targets_into(count: Array, target: Array) -> Array:
 @takes(y="S rows width", norms="T sequences heads context", x="S rows 3*width", spans="i32 rows 2", writes="y norms", where=_FIT)
 def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None) -> Array:
     """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its own position. Returns y."""
-    context, width = norms.shape[2], x.shape[1] // (3 * heads)
+    context = norms.shape[2]
+    width = x.shape[1] // (3 * heads)
     if spans is None and _by_kernel(x):
         native.kernels().attention(*map(native.address, (y, norms, x)), len(norms), context, heads, width, 1 / sqrt(width))
         return y
@@ -69,7 +70,8 @@ def attention_backward_into(
     dx: Array, dy: Array, y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None
 ) -> Array:
     """dx = the gradient of x, from dy = the gradient of y and the arrays of attention_into. Returns dx."""
-    context, width = norms.shape[2], x.shape[1] // (3 * heads)
+    context = norms.shape[2]
+    width = x.shape[1] // (3 * heads)
     if spans is None and _by_kernel(x):
         arrays = map(native.address, (dx, dy, y, norms, x))
         native.kernels().attention_backward(*arrays, len(norms), context, heads, width, 1 / sqrt(width))

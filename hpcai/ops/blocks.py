@@ -59,7 +59,8 @@ def encode_blocks_into(
     if kernels is None:
         return codecs.encode_blocks_into(scales, packed, x, form, memory, key)
     residual = native.address_or_null(memory)
-    number, stochastic = list(FORMATS).index(form), key is not None
+    number = list(FORMATS).index(form)
+    stochastic = key is not None
     return kernels.encode_blocks(
         number, native.address(x), residual, x.size, native.address(scales), native.address(packed), stochastic, key or 0
     )

@@ -52,7 +52,8 @@ class Borrowed:
             raise TypeError(one_line(error)) from None
 
     def _gpu_view(self, writable: bool) -> Array:
-        x, cupy = self.original, import_cupy()
+        x = self.original
+        cupy = import_cupy()
         interface = _interface_of(x)
         if writable and (_is_read_only_by_dlpack(x) if interface is None else interface["data"][1]):
             raise TypeError("it is read-only; pass y = cupy.array(x), which then holds the result")

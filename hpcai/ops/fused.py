@@ -82,7 +82,8 @@ def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:
 
 @native_or_compiled
 def _softmax_cross_entropy(dlogits, logits, labels, scale):
-    total, correct = 0.0, 0
+    total = 0.0
+    correct = 0
     for i in range(logits.shape[0]):
         best = 0
         for j in range(logits.shape[1]):
@@ -118,9 +119,11 @@ def softmax_cross_entropy_into(dlogits: Array, logits: Array, labels: Array, sca
 
 @native_or_compiled
 def _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, scale):
-    total, correct = 0.0, 0
+    total = 0.0
+    correct = 0
     for i in range(logits.shape[0]):
-        row, weight = slice(i, i + 1), weights[labels[i]]
+        row = slice(i, i + 1)
+        weight = weights[labels[i]]
         loss, right = _softmax_cross_entropy(dlogits[row], logits[row], labels[row], scale * weight)
         total += weight * loss
         correct += right
@@ -145,11 +148,13 @@ def weighted_softmax_cross_entropy_into(
 @native_or_compiled
 def _im2col(cols, x, kernel, pad, stride):
     n, h, w, c = x.shape
-    out_h, out_w = (h + 2 * pad - kernel) // stride + 1, (w + 2 * pad - kernel) // stride + 1
+    out_h = (h + 2 * pad - kernel) // stride + 1
+    out_w = (w + 2 * pad - kernel) // stride + 1
     zero = x.dtype.type(0)
     for row in range(n * out_h * out_w):
         image, pixel = divmod(row, out_h * out_w)
-        top, left = pixel // out_w * stride - pad, pixel % out_w * stride - pad
+        top = pixel // out_w * stride - pad
+        left = pixel % out_w * stride - pad
         at = 0
         for i in range(top, top + kernel):
             for j in range(left, left + kernel):
@@ -175,11 +180,13 @@ def im2col_into(cols: Array, x: Array, kernel: int, pad: int, stride: int = 1) -
 @compiled
 def _col2im(dx, cols, kernel, pad, stride):
     n, h, w, c = dx.shape
-    out_h, out_w = (h + 2 * pad - kernel) // stride + 1, (w + 2 * pad - kernel) // stride + 1
+    out_h = (h + 2 * pad - kernel) // stride + 1
+    out_w = (w + 2 * pad - kernel) // stride + 1
     dx[:] = dx.dtype.type(0)
     for row in range(n * out_h * out_w):
         image, pixel = divmod(row, out_h * out_w)
-        top, left = pixel // out_w * stride - pad, pixel % out_w * stride - pad
+        top = pixel // out_w * stride - pad
+        left = pixel % out_w * stride - pad
         at = 0
         for i in range(top, top + kernel):
             for j in range(left, left + kernel):

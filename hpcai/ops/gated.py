@@ -20,9 +20,12 @@ _HEADS = "S rows kv_heads members d"
 
 @native_or_compiled
 def _gate(y, x, a, b):
-    n, one = y.shape[1], x.dtype.type(1)
+    n = y.shape[1]
+    one = x.dtype.type(1)
     for i in range(y.shape[0]):
-        out, gate, up = y[i], x[i, :n], x[i, n:]
+        out = y[i]
+        gate = x[i, :n]
+        up = x[i, n:]
         for j in range(n):
             g = gate[j]
             out[j] = g / (one + _exp(-g * (a + b * g * g))) * up[j]
@@ -40,9 +43,15 @@ def gate_into(y: Array, x: Array, gelu: bool = False) -> Array:
 
 @native_or_compiled
 def _gate_backward(dx, dy, x, a, b):
-    n, one, three = dy.shape[1], x.dtype.type(1), x.dtype.type(3)
+    n = dy.shape[1]
+    one = x.dtype.type(1)
+    three = x.dtype.type(3)
     for i in range(dy.shape[0]):
-        dgate, dup, gate, up, row = dx[i, :n], dx[i, n:], x[i, :n], x[i, n:], dy[i]
+        dgate = dx[i, :n]
+        dup = dx[i, n:]
+        gate = x[i, :n]
+        up = x[i, n:]
+        row = dy[i]
         for j in range(n):
             g = gate[j]
             sigmoid = one / (one + _exp(-g * (a + b * g * g)))
@@ -60,21 +69,29 @@ def gate_backward_into(dx: Array, dy: Array, x: Array, gelu: bool = False) -> Ar
 @native_or_compiled
 def _rotary(y, x, cos, sin, scale):
     rows, kv_heads, members, d = x.shape
-    group, half, one = members - 2, cos.shape[1], x.dtype.type(1)
+    group = members - 2
+    half = cos.shape[1]
+    one = x.dtype.type(1)
     for r in range(rows):
-        c, s = cos[r % len(cos)], sin[r % len(cos)]
+        c = cos[r % len(cos)]
+        s = sin[r % len(cos)]
         for h in range(kv_heads):
             for g in range(group):
                 for kind in range(3):
                     head = x[r, h, group + kind - 1 if kind else g]
                     at = ((kind * kv_heads + h) * group + g) * d
-                    out, factor, turned = y[r, at : at + d], one if kind else scale, half if kind < 2 else 0
-                    first, second, out_second = head[:half], head[half:], out[half:]
+                    out = y[r, at : at + d]
+                    factor = one if kind else scale
+                    turned = half if kind < 2 else 0
+                    first = head[:half]
+                    second = head[half:]
+                    out_second = out[half:]
                     for j in range(turned):
                         out[j] = (first[j] * c[j] - second[j] * s[j]) * factor
                     for j in range(turned):
                         out_second[j] = (second[j] * c[j] + first[j] * s[j]) * factor
-                    rest, out_rest = head[2 * turned :], out[2 * turned :]
+                    rest = head[2 * turned :]
+                    out_rest = out[2 * turned :]
                     for j in range(len(rest)):
                         out_rest[j] = rest[j] * factor
 
@@ -95,21 +112,30 @@ def rotary_into(y: Array, x: Array, cos: Array, sin: Array, scale: float = 1.0) 
 @native_or_compiled
 def _rotary_backward(dx, dy, cos, sin, scale):
     rows, kv_heads, members, d = dx.shape
-    group, half, one = members - 2, cos.shape[1], dx.dtype.type(1)
+    group = members - 2
+    half = cos.shape[1]
+    one = dx.dtype.type(1)
     dx[:] = 0
     for r in range(rows):
-        c, s = cos[r % len(cos)], sin[r % len(cos)]
+        c = cos[r % len(cos)]
+        s = sin[r % len(cos)]
         for h in range(kv_heads):
             for g in range(group):
                 for kind in range(3):
-                    out, at = dx[r, h, group + kind - 1 if kind else g], ((kind * kv_heads + h) * group + g) * d
-                    head, factor, turned = dy[r, at : at + d], one if kind else scale, half if kind < 2 else 0
-                    first, second, out_second = head[:half], head[half:], out[half:]
+                    out = dx[r, h, group + kind - 1 if kind else g]
+                    at = ((kind * kv_heads + h) * group + g) * d
+                    head = dy[r, at : at + d]
+                    factor = one if kind else scale
+                    turned = half if kind < 2 else 0
+                    first = head[:half]
+                    second = head[half:]
+                    out_second = out[half:]
                     for j in range(turned):
                         out[j] += (first[j] * c[j] + second[j] * s[j]) * factor
                     for j in range(turned):
                         out_second[j] += (second[j] * c[j] - first[j] * s[j]) * factor
-                    rest, out_rest = head[2 * turned :], out[2 * turned :]
+                    rest = head[2 * turned :]
+                    out_rest = out[2 * turned :]
                     for j in range(len(rest)):
                         out_rest[j] += rest[j] * factor
 

@@ -15,7 +15,8 @@ from hpcai.ops.blocks import block_count  # noqa: F401  declarations name it
 from hpcai.ops.reference import codecs
 from hpcai.ops.signature import takes
 
-GROUPS, PLANE_BYTES = codecs.GROUPS, codecs.PLANE_BYTES
+GROUPS = codecs.GROUPS
+PLANE_BYTES = codecs.PLANE_BYTES
 
 _SCALES: dict[str, Any] = {"tops": "f32 block_count(n)", "shares": "u8 block_count(n) 16"}
 _LEVELS: dict[str, Any] = {"planes": "u8 k 32", "widths": "u8 block_count(n)", **_SCALES}

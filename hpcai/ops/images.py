@@ -31,7 +31,8 @@ _CONVOLUTION = FIT | {
     "1 <= pool <= 16": "tiles of 1 to 16 pixels a side",
 }
 _PIXELS = "n ((h+2*pad-kernel)//stride+1)//pool ((w+2*pad-kernel)//stride+1)//pool k"
-_OUTPUT, _WINNER = f"S {_PIXELS}", f"u8 {_PIXELS}"
+_OUTPUT = f"S {_PIXELS}"
+_WINNER = f"u8 {_PIXELS}"
 _WEIGHT = "S kernel*kernel*c//groups k"
 
 
@@ -179,7 +180,9 @@ def avg_pool_backward_into(dx: Array, dy: Array, rows: int, columns: int) -> Arr
 
 def _tiles(x: Array, rows: int, columns: int) -> Array:
     """Return a view of the whole tiles, (n, tiles down, rows, tiles across, columns, c)."""
-    n, down, across = len(x), x.shape[1] // rows, x.shape[2] // columns
+    n = len(x)
+    down = x.shape[1] // rows
+    across = x.shape[2] // columns
     return x[:, : down * rows, : across * columns].reshape(n, down, rows, across, columns, x.shape[3])
 
 

@@ -57,7 +57,8 @@ def decode_lanes_into(out: Array, lanes: Array, scales: Array, limit: int, ranks
     """out = the mean over `ranks` ranks, decoded from lanes that are summed over these ranks. Returns out."""
     kernels: Any = native.kernels()
     if kernels is not None:
-        offset, factor = ranks * limit, float(np.float32(1) / np.float32(ranks))
+        offset = ranks * limit
+        factor = float(np.float32(1) / np.float32(ranks))
         kernels.decode_lanes(
             lanes.itemsize, native.address(out), native.address(lanes), native.address(scales), out.size, offset, factor
         )

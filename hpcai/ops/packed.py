@@ -14,7 +14,9 @@ from hpcai.ops.gpu.device import require_host
 from hpcai.ops.reference import packed as reference
 from hpcai.ops.signature import takes
 
-PAGE, STRIP, pack_pruned = reference.PAGE, reference.STRIP, reference.pack_pruned
+PAGE = reference.PAGE
+STRIP = reference.STRIP
+pack_pruned = reference.pack_pruned
 
 GROUPS = range(8, 4097, 8)
 """The allowed numbers of inputs that share a scale in int4 weights."""

@@ -33,5 +33,6 @@ def sequence(seed: int, *numbers: int) -> np.random.SeedSequence:
     SeedSequence concatenates the 32-bit words of its arguments, so a seed of two words could look like a seed and a number. The
     seed's upper word therefore goes last, where a missing word equals zero.
     """
-    low, high = check_seed(seed) % 2**32, check_seed(seed) >> 32
+    low = check_seed(seed) % 2**32
+    high = check_seed(seed) >> 32
     return np.random.SeedSequence([low, *numbers, high])

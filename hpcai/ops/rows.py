@@ -171,7 +171,8 @@ def _by_kernel(x: Array) -> bool:
 @takes(dweight="T c", dbias="T c", dy="S n h w c", x="S n h w c", mean="T n c", inverse="T n c", writes="dweight dbias")
 def group_norm_summed_gradients_into(dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array) -> None:
     """Write the gradients of group_norm_into's weight and bias, summed over images."""
-    dweights, dbiases = np.empty_like(mean), np.empty_like(mean)
+    dweights = np.empty_like(mean)
+    dbiases = np.empty_like(mean)
     images.group_norm_gradients_into(dweights, dbiases, dy, x, mean, inverse)
     column_sums_into(dweight, dweights)
     column_sums_into(dbias, dbiases)

@@ -99,7 +99,8 @@ def _layer_norm(y, means, inverse, x, weight, bias, centred, epsilon):
         for j in range(whole, width):
             squares[0] += (x[i, j] - mean) * (x[i, j] - mean)
         scale = 1.0 / math.sqrt(_sum_of_lanes(squares) / width + epsilon)
-        middle, factor = x.dtype.type(mean), x.dtype.type(scale)
+        middle = x.dtype.type(mean)
+        factor = x.dtype.type(scale)
         means[i], inverse[i] = middle, factor
         if centred:
             for j in range(width):
@@ -120,7 +121,10 @@ def _layer_norm_backward(dx, dy, x, means, inverse, weight, centred):
     width = dy.shape[1]
     whole = width - width % 8
     for i in range(dy.shape[0]):
-        sums, dots, middle, factor = np.zeros(8), np.zeros(8), means[i], inverse[i]
+        sums = np.zeros(8)
+        dots = np.zeros(8)
+        middle = means[i]
+        factor = inverse[i]
         for j in range(0, whole, 8):
             for k in range(8):
                 g = dy[i, j + k] * weight[j + k]
@@ -147,7 +151,8 @@ def _layer_norm_gradients(dweight, dbias, dy, x, means, inverse, centred):
     dweight[:] = 0
     dbias[:] = 0
     for i in range(dy.shape[0]):
-        middle, factor = means[i], inverse[i]
+        middle = means[i]
+        factor = inverse[i]
         for j in range(dy.shape[1]):
             dweight[j] += dy[i, j] * ((x[i, j] - middle) * factor)
         if centred:
@@ -166,7 +171,8 @@ def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
 @native_or_compiled
 def _embed(y, tokens, table, first, positions, begin):
     for i in range(tokens.size):
-        row, position = tokens[i] - first, (begin + i) % positions.shape[0]
+        row = tokens[i] - first
+        position = (begin + i) % positions.shape[0]
         if 0 <= row < table.shape[0]:
             for j in range(y.shape[1]):
                 y[i, j] = table[row, j]
@@ -205,7 +211,8 @@ def _embed_backward(dtable, dpositions, dy, tokens, first):
     dtable[:] = 0
     dpositions[:] = 0
     for i in range(tokens.size):
-        row, position = tokens[i] - first, i % dpositions.shape[0]
+        row = tokens[i] - first
+        position = i % dpositions.shape[0]
         if 0 <= row < dtable.shape[0]:
             for j in range(dy.shape[1]):
                 dtable[row, j] += dy[i, j]
@@ -259,7 +266,8 @@ def dropout_into(y: Array, x: Array, key: U64, first: U64, rate: float) -> Array
 
     y may be x. Source: Srivastava et al., JMLR 15, 2014.
     """
-    limit, scale = np.uint64(round(rate * 2**32)), x.dtype.type(1 / (1 - rate))
+    limit = np.uint64(round(rate * 2**32))
+    scale = x.dtype.type(1 / (1 - rate))
     _dropout(y.reshape(-1), x.reshape(-1), np.uint64(key), np.uint64(first), limit, scale)
     return y
 

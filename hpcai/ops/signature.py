@@ -160,7 +160,8 @@ def _with_checks(operation: Any, signature: inspect.Signature, rules: list[Rule]
             _disjoint_pairs(names, rules),
         )
     checked: Any = functools.wraps(operation)(enter)
-    checked.unchecked, checked.rules = operation, rules
+    checked.unchecked = operation
+    checked.rules = rules
     checked.trusted = _trusted(operation, [(names.index(rule.name), rule.name) for rule in rules])
     return checked
 

@@ -33,7 +33,8 @@ def read_samples(text: bytes) -> tuple[Array, Array, Array] | None:
     if not native.is_native():
         return None
     raw = np.frombuffer(text, np.uint8)
-    labels, cells = np.empty(text.count(b"\n") + 1), np.empty(text.count(b":"), np.int64)
+    labels = np.empty(text.count(b"\n") + 1)
+    cells = np.empty(text.count(b":"), np.int64)
     lengths = np.empty(len(labels), np.int64)
     count = native.kernels().read_samples(native.address(raw), raw.size, *map(native.address, (labels, lengths, cells)))
     return None if count < 0 else (labels[:count], lengths[:count], cells[: lengths[:count].sum()])

@@ -97,7 +97,8 @@ def adam(
     def update(params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale) -> None:
         m, v = _arrays(name, state, ("mean", "square"), step, lr, scale)
         count = _update_count(state, step)
-        fix1, fix2 = 1 - beta1**count, 1 - beta2**count
+        fix1 = 1 - beta1**count
+        fix2 = 1 - beta2**count
         _caller(ops.adam_into, scale)(params, grads, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, weight_decay, decoupled)
 
     return Optimizer(name, _moments, update)
@@ -128,10 +129,15 @@ def lamb(layout: Layout, beta1: float = 0.9, beta2: float = 0.999, eps: float = 
     def lamb_into(
         params: Array, grads: Array, mean: Array, square: Array, direction: Array, size: int, count: int, lr: float, scale: float
     ) -> None:
-        fix1, fix2 = 1 - beta1**count, 1 - beta2**count
+        fix1 = 1 - beta1**count
+        fix2 = 1 - beta2**count
         for slot in layout.slots:
             part = slice(slot.start, slot.stop)
-            p, g, m, v, u = params[part], grads[part], mean[part], square[part], direction[part]
+            p = params[part]
+            g = grads[part]
+            m = mean[part]
+            v = square[part]
+            u = direction[part]
             p_squares, u_squares = ops.lamb_direction_into.trusted(
                 u, p, g, m, v, beta1, beta2, eps, fix1, fix2, scale, weight_decay
             )
@@ -153,7 +159,8 @@ def muon(layout: Layout, matrices: Sequence[Slot], *, mu: float = 0.95, weight_d
     """
     require_below_one(muon, mu=mu)
     require_not_negative(muon, weight_decay=weight_decay)
-    matrices, others = sorted(matrices, key=lambda slot: slot.start), adamw(weight_decay=weight_decay)
+    matrices = sorted(matrices, key=lambda slot: slot.start)
+    others = adamw(weight_decay=weight_decay)
     ends = [0, *(end for slot in matrices for end in (slot.start, slot.stop)), layout.size]
     rest = [slice(start, stop) for start, stop in zip(ends[::2], ends[1::2], strict=True) if start < stop]
 
@@ -228,7 +235,8 @@ def _arrays(name: str, state: State, keys: tuple[str, ...], step: int, lr: float
 
 
 def _make_sgd(layout: Layout, **values: float) -> Optimizer:
-    mu, weight_decay = values["momentum"], values["weight_decay"]
+    mu = values["momentum"]
+    weight_decay = values["weight_decay"]
     return momentum(mu, weight_decay) if mu else sgd(weight_decay)
 
 

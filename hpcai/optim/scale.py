@@ -28,6 +28,7 @@ def unless_skipped(scale: Scale, array: Array) -> Iterator[None]:
     if not isinstance(scale, DeviceScale):
         yield
         return
-    xp, before = namespace(array), array.copy()
+    xp = namespace(array)
+    before = array.copy()
     yield
     xp.copyto(array, before, where=xp.isnan(scale.value))

@@ -45,11 +45,13 @@ def hidden(model: Model, whole: Model) -> list[HiddenMatrix]:
     An array of more than two dims is one matrix for each entry of its first dim, as attention has for queries, keys and values.
     Its middle dims are the rows.
     """
-    owners, matrices = [layer.name for layer in whole.layers if layer.parameters], list[HiddenMatrix]()
+    owners = [layer.name for layer in whole.layers if layer.parameters]
+    matrices = list[HiddenMatrix]()
     for slot, parameter in zip(model.layout.slots, models.parameters(model).values(), strict=True):
         if len(slot.shape) != 2 or slot.name.rpartition(".")[0] in (*owners[:1], *owners[-1:]):
             continue
-        shape, part = parameter.whole or parameter.shape, parameter.part
+        shape = parameter.whole or parameter.shape
+        part = parameter.part
         assert len(part) < len(shape), "ranks split matrices between rows"
         count = shape[0] if len(shape) > 2 else 1
         first = (part[-1].start or 0) * prod(shape[len(part) :]) if part else 0

@@ -79,7 +79,10 @@ class Pipeline:
     """Runs plans on this rank's stages."""
 
     def __init__(self, stages: Stages, comm: Communicator, dtype: np.dtype, xp: Any = np):
-        self.stages, self.comm, self.dtype, self.xp = stages, comm, dtype, xp
+        self.stages = stages
+        self.comm = comm
+        self.dtype = dtype
+        self.xp = xp
         self.count = len(stages.spans) * comm.size
         self.timeline: list[TimedAction] = []
 
@@ -130,14 +133,24 @@ class _Pass:
     """One pass through a plan."""
 
     def __init__(self, pipeline, plan, micros, params, grads, scale, step, filled, seen):
-        self.pipeline, self.plan, self.micros, self.params, self.grads = pipeline, plan, micros, params, grads
-        self.scale, self.step, self.report, self.seen = scale, step, filled, seen
-        self.stages, self.comm, self.count = pipeline.stages, pipeline.comm, pipeline.count
+        self.pipeline = pipeline
+        self.plan = plan
+        self.micros = micros
+        self.params = params
+        self.grads = grads
+        self.scale = scale
+        self.step = step
+        self.report = filled
+        self.seen = seen
+        self.stages = pipeline.stages
+        self.comm = pipeline.comm
+        self.count = pipeline.count
         self.model: Model = self.stages.model
         self.slots: dict[tuple[int, int], _Slot] = {}
         self.dy: dict[int, Array] = {}
         self.sent: list[tuple[Any, Array]] = []
-        self.loss, self.correct = 0.0, 0
+        self.loss = 0.0
+        self.correct = 0
         self.left = [len(micros)] * len(self.model.layers)
         self.inbox = {lane: _Inbox(self, lane) for lane in (ACTIVATIONS, GRADIENTS)}
 
@@ -160,7 +173,9 @@ class _Pass:
 
     def forward(self, action: Action) -> float:
         """Run F. Return the time when its input had arrived."""
-        micro, stage, span = self.micros[action.micro], self.stage(action), self.stages.spans[action.chunk]
+        micro = self.micros[action.micro]
+        stage = self.stage(action)
+        span = self.stages.spans[action.chunk]
         slot = self.slots[action.micro, action.chunk] = _Slot(self.model)
         x = micro.x if stage == 0 else self.inbox[ACTIVATIONS].take(stage, action.micro)
         begin = perf_counter()
@@ -184,7 +199,8 @@ class _Pass:
 
     def backward(self, action: Action) -> float:
         """Run B or I. Return the time when the output's gradient had arrived."""
-        stage, span = self.stage(action), self.stages.spans[action.chunk]
+        stage = self.stage(action)
+        span = self.stages.spans[action.chunk]
         slot = self.slots[action.micro, action.chunk]
         dy = self.dy.pop(action.micro) if stage == self.count - 1 else self.inbox[GRADIENTS].take(stage, action.micro)
         begin = perf_counter()
@@ -267,8 +283,10 @@ class _Inbox:
     """Receives the messages of one lane to this rank, in the order in which they are sent."""
 
     def __init__(self, run: _Pass, lane: int):
-        self.run, self.lane = run, lane
-        self.rank, self.size = run.comm.rank, run.comm.size
+        self.run = run
+        self.lane = lane
+        self.rank = run.comm.rank
+        self.size = run.comm.size
         self.source = (self.rank - 1 if lane == ACTIVATIONS else self.rank + 1) % self.size
         self.coming = list(reversed(self._expected())) if self.size > 1 else []
         self.posted: dict[tuple[int, int], tuple[Array, Any]] = {}

@@ -159,7 +159,8 @@ def _ready(
     action: Action, rank: int, ranks: int, stages: int, done: dict[tuple[str, int, int], float], message_s: float
 ) -> float | None:
     """Return the time when the inputs of an action are ready; None if that time is not known yet."""
-    stage, micro = _stage(action, rank, ranks), action.micro
+    stage = _stage(action, rank, ranks)
+    micro = action.micro
     if action.kind == "W":
         return done.get(("I", stage, micro))
     if action.kind == "F":

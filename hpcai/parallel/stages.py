@@ -39,7 +39,8 @@ def groups(model: Model) -> list[slice]:
     begin alike, up to "/"; a layer without parameters and the layer before (at the start, the layer after).
     """
     starts: list[int] = []
-    i, layers = 0, model.layers
+    i = 0
+    layers = model.layers
     while i < len(layers):
         end = next((j for j in reversed(range(i, len(layers))) if layers[j].shares_cache_with == layers[i].name), None)
         begins = layers[i].name.split("/")[0]
@@ -57,7 +58,9 @@ def measure(model: Model, x: Array, dtype: np.dtype) -> list[LayerGroup]:
 
     If ranks split layers, these ranks must call together.
     """
-    samples, timings, measured = len(x), {}, []
+    samples = len(x)
+    timings = {}
+    measured = []
     for span in groups(model):
         names = " ".join(re.sub(r"\d+", "", layer.name) for layer in model.layers[span])
         shapes = [p.shape for layer in model.layers[span] for p in layer.parameters.values()]
@@ -85,8 +88,10 @@ def _sample_shape(shape: tuple[int, ...], samples: int) -> tuple[int, ...]:
 
 def _time(part: Model, x: Array, dtype: np.dtype, need_input_grad: bool) -> tuple[float, tuple[int, ...]]:
     """Return the seconds of the fastest of some passes, and the shape of the output."""
-    flat, caches = namespace(x).full(part.layout.size, 0.01, dtype), models.caches(part)
-    params, grads = models.per_layer(part, flat), models.per_layer(part, np.zeros_like(flat))
+    flat = namespace(x).full(part.layout.size, 0.01, dtype)
+    caches = models.caches(part)
+    params = models.per_layer(part, flat)
+    grads = models.per_layer(part, np.zeros_like(flat))
     times = []
     for _ in range(1 + REPEATS):
         begin = perf_counter()
@@ -115,7 +120,8 @@ def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
     best = [[0.0] + [float("inf")] * n]
     cuts: list[list[int]] = []
     for _ in range(count):
-        row, at = [float("inf")] * (n + 1), [0] * (n + 1)
+        row = [float("inf")] * (n + 1)
+        at = [0] * (n + 1)
         for end in range(1, n + 1):
             for begin in range(end):
                 worst = max(best[-1][begin], upto[end] - upto[begin])
@@ -123,7 +129,8 @@ def balanced_cut(costs: Sequence[float], count: int) -> list[slice]:
                     row[end], at[end] = worst, begin
         best.append(row)
         cuts.append(at)
-    spans, end = [], n
+    spans = []
+    end = n
     for at in reversed(cuts):
         spans.append(slice(at[end], end))
         end = at[end]

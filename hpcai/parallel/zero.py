@@ -35,7 +35,8 @@ class Piece(NamedTuple):
 
 def pieces(units: Sequence[slice], comm: Communicator, rank: int | None = None) -> list[Piece]:
     """Return the chunk of every unit that `rank` (default: this rank) updates."""
-    owned, offset = [], 0
+    owned = []
+    offset = 0
     for unit in units:
         chunk = comm.chunk(unit.stop - unit.start, rank)
         size = chunk.stop - chunk.start
@@ -72,7 +73,8 @@ class WholeGradients:
     """Gradients of all layers in one flat array. A gradient that is written again before the next `begin` is added."""
 
     def __init__(self, model: Model, flat: Array):
-        self.model, self.flat = model, flat
+        self.model = model
+        self.flat = flat
         self.views = per_layer(model, flat)
         self._names = [
             {key: f"{layer.shares_parameters_with or layer.name}.{key}" for key in layer.parameters} for layer in model.layers
@@ -92,7 +94,8 @@ class WholeGradients:
         self.written.update(names.values())
         if not again:
             return self.views[i]
-        into, at = dict(self.views[i]), 0
+        into = dict(self.views[i])
+        at = 0
         needed = sum(into[key].size for key in again)
         if self._scratch.size < needed:
             self._scratch = namespace(self.flat).empty(needed, self.flat.dtype)
@@ -118,12 +121,15 @@ class ShardedGradients:
 
     def __init__(self, model: Model, units: Sequence[slice], comm: Communicator, dtype: np.dtype, sent: np.dtype, xp: Any = np):
         """dtype: of arithmetic. sent: the dtype in which units are sent. xp: the library of the arrays."""
-        self.model, self.units, self.comm = model, units, comm
+        self.model = model
+        self.units = units
+        self.comm = comm
         self.owned = pieces(units, comm)
         self.flat = xp.zeros(self.owned[-1].shard.stop if self.owned else 0, dtype)
         self.sent, self.working = _buffers(units, comm, dtype, sent, xp)
         self.views, self.unit_of = _in_units(model, units, self.working)
-        self._current, self._visited = -1, set[str]()
+        self._current = -1
+        self._visited = set[str]()
 
     def begin(self) -> None:
         """Start a step."""
@@ -153,7 +159,8 @@ class ShardedGradients:
             chunk = self.comm.reduce_scatter(sent)
             own = self.flat[self.owned[self._current].shard]
             np.add(own, chunk.astype(own.dtype, copy=False), out=own)
-        self._current, self._visited = -1, set()
+        self._current = -1
+        self._visited = set()
 
 
 class GatheredParameters(Sequence[Params]):
@@ -161,7 +168,8 @@ class GatheredParameters(Sequence[Params]):
 
     def __init__(self, model: Model, units: Sequence[slice], comm: Communicator, flat: Array, sent: np.dtype):
         """flat: initial values, in the dtype of arithmetic. sent: the dtype in which parameters are kept and sent."""
-        self.units, self.comm = units, comm
+        self.units = units
+        self.comm = comm
         self.owned = pieces(units, comm)
         self.shard = scatter(flat, self.owned).astype(sent, copy=False)
         xp = namespace(flat)
@@ -180,7 +188,8 @@ class GatheredParameters(Sequence[Params]):
         """Return layer i's parameters, valid until access to another unit. Collective if it begins another unit."""
         unit = self.unit_of[i]
         if unit not in (-1, self._current):
-            where, piece = self.units[unit], self.owned[unit]
+            where = self.units[unit]
+            piece = self.owned[unit]
             whole = self.sent[: where.stop - where.start]
             whole[piece.flat.start - where.start : piece.flat.stop - where.start] = self.shard[piece.shard]
             self.comm.allgather(whole)
@@ -238,7 +247,8 @@ class Backup:
     ):
         """owned_by: returns the pieces that a rank updates."""
         self.comm = comm
-        self.left, self.right = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
+        self.left = (comm.rank - 1) % comm.size
+        self.right = (comm.rank + 1) % comm.size
         self.owned = owned_by(self.left)
         size = self.owned[-1].shard.stop if self.owned else 0
         self.grads = xp.zeros(size, dtype)

@@ -26,7 +26,8 @@ def format_summary(summary: dict[str, Any]) -> str:
     ]
     if classes := metrics.format_class_table(summary, len(summary.get("classes", []))):
         lines += ["", classes]
-    matrix, names = summary.get("confusion"), [entry["name"] for entry in summary.get("classes", [])]
+    matrix = summary.get("confusion")
+    names = [entry["name"] for entry in summary.get("classes", [])]
     if matrix and len(names) == len(matrix) <= MAX_PRINTED_CLASSES:
         lines += ["", *_format_matrix(matrix, names)]
     return "\n".join(lines)
@@ -59,10 +60,8 @@ def plot(summary: dict[str, Any], path: Path) -> None:
     matplotlib.use("Agg")
     from matplotlib import pyplot
 
-    matrix, names = (
-        np.array(summary["confusion"]),
-        [metrics.escape_mathtext(metrics.shorten_name(entry["name"])) for entry in summary["classes"]],
-    )
+    matrix = np.array(summary["confusion"])
+    names = [metrics.escape_mathtext(metrics.shorten_name(entry["name"])) for entry in summary["classes"]]
     fractions = matrix / np.maximum(matrix.sum(1, keepdims=True), 1)
     side = min(14.0, 3 + 0.45 * len(names))
     figure, axes = pyplot.subplots(figsize=(side, side), layout="constrained")

@@ -62,7 +62,8 @@ def _lines(
 
     Predicted numbers have nine digits, probabilities six.
     """
-    cells, forms = [], []
+    cells = []
+    forms = []
     for column in columns:
         form = "%s"
         if column.is_kept:
@@ -72,7 +73,8 @@ def _lines(
             names = {i: quoted(column.names[i]) for i in set(codes)}  # a part has few of many classes
             cells.append([names[i] for i in codes])
         else:
-            form, numbers = {"f4": "%.6g", "f8": "%.9g"}.get(column.values.dtype.str[1:], "%s"), column.values.tolist()
+            form = {"f4": "%.6g", "f8": "%.9g"}.get(column.values.dtype.str[1:], "%s")
+            numbers = column.values.tolist()
             cells.append(numbers if decimal == "." else [(form % number).replace(".", decimal) for number in numbers])
         forms.append(form if decimal == "." else "%s")
     return "".join(map(f"{line(forms)}\n".__mod__, zip(*cells, strict=True)))

@@ -137,7 +137,8 @@ class FolderStore:
         """Read the header of a finished part."""
         path = self.folder / str(number)
         with path.open("rb") as file:
-            header, offset = json.loads(file.readline()), file.tell()
+            header = json.loads(file.readline())
+            offset = file.tell()
         pieces = []
         for length in header["lengths"]:
             pieces.append((path, offset, length))

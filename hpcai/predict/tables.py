@@ -60,7 +60,8 @@ def _write_workbook(file: BinaryIO, names: list[str], rows: int, batches: Iterat
     settings = {"constant_memory": True, "remove_timezone": True, "tmpdir": os.path.dirname(file.name)}
     with xlsxwriter.Workbook(file, settings) as book:
         book.set_properties({"created": datetime.datetime(1980, 1, 1)})  # so that equal predictions give equal bytes
-        sheet, row = book.add_worksheet("predictions"), 0
+        sheet = book.add_worksheet("predictions")
+        row = 0
         day, instant = (book.add_format({"num_format": form}) for form in ("yyyy-mm-dd", "yyyy-mm-dd hh:mm:ss"))
         for column, name in enumerate(names):
             sheet.set_column(column, column, min(max(len(name) + 2, 12), 40))

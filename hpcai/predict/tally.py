@@ -28,7 +28,8 @@ def tally_to_json(tally: Tally) -> dict[str, Any]:
 
 def tally_from_json(fields: dict[str, Any]) -> Tally:
     """Return the tally that `tally_to_json` wrote."""
-    counts, moments = fields["counts"], fields["quantities"]
+    counts = fields["counts"]
+    moments = fields["quantities"]
     return Tally(
         fields["targets"],
         fields["loss"],
@@ -55,7 +56,8 @@ def summarize(tallies: Sequence[Tally], restored: Restored, bytes_per_token: flo
     targets = sum(tally.targets for tally in tallies)
     if not targets:
         return {}
-    encoding, names = restored.encoding, class_names(restored)
+    encoding = restored.encoding
+    names = class_names(restored)
     weight = sum(tally.weight for tally in tallies)
     loss = sum(tally.loss for tally in tallies) / weight if weight else 0.0
     summary: dict[str, Any] = {"test_loss": loss}
@@ -115,7 +117,9 @@ class MemoryStore:
     failed = False
 
     def __init__(self, replica: int, replicas: int) -> None:
-        self.parts, self.replica, self.replicas = list[PredictedPart](), replica, replicas
+        self.parts = list[PredictedPart]()
+        self.replica = replica
+        self.replicas = replicas
 
     def may_claim(self, number: int) -> bool:
         """Return whether it is this replica's turn."""

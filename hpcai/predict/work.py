@@ -26,7 +26,9 @@ class PredictionJob:
     """Predicts some data with a restored model. top: how many classes to list with their probabilities."""
 
     def __init__(self, restored: Restored, data: PartedData, top: int):
-        self.restored, self.data, self.top = restored, data, top
+        self.restored = restored
+        self.data = data
+        self.top = top
         self.comm = restored.mesh.world
         self.replica = replica_mesh(restored.mesh).world
         self.classes = restored.inputs.classes
@@ -49,7 +51,8 @@ class PredictionJob:
 
     def _predict_parts(self, store: PartStore, done: set[int]) -> int:
         """Predict the parts that this replica claims."""
-        count, failure = 0, None
+        count = 0
+        failure = None
         try:
             for number, read in enumerate(self.data.parts()):
                 count = number + 1
@@ -86,7 +89,9 @@ class PredictionJob:
 
     def _predict(self, part: Chunk) -> tuple[list[OutputColumn] | None, Tally]:
         """Return the columns and the tally of a part on the one rank of the replica that stores them; None on other ranks."""
-        mesh, pieces, finite = self.restored.mesh, [self._columns(self._no_scores)], True
+        mesh = self.restored.mesh
+        pieces = [self._columns(self._no_scores)]
+        finite = True
 
         def keep_columns(y: Array) -> None:
             nonlocal finite

@@ -72,15 +72,14 @@ def generated(users: int, items: int, seed: int) -> ClickSource:
 
     def samples(key: Array, numbers: Array) -> Clicks:
         draws = _uniform(key, numbers, np.uint32)
-        user, item = (draws[:, 0] * users).astype(np.int64), (draws[:, 1] ** 2 * items).astype(np.int64)
+        user = (draws[:, 0] * users).astype(np.int64)
+        item = (draws[:, 1] ** 2 * items).astype(np.int64)
         u, v = (_uniform(keys[table], ids, np.uint16) * 2 - 1 for table, ids in enumerate((user, item)))
         logit = 1.5 * (u[:, :FACTORS] * v[:, :FACTORS]).sum(1) + u[:, FACTORS] + v[:, FACTORS] - 1
         return Clicks({"user": user, "item": item}, draws[:, 2] * (1 + np.exp(-logit)) < 1, logit)
 
-    description, rows = (
-        f"generated clicks of {counted(users, 'user')} on {counted(items, 'item')}",
-        {"user": users, "item": items},
-    )
+    description = f"generated clicks of {counted(users, 'user')} on {counted(items, 'item')}"
+    rows = {"user": users, "item": items}
     return ClickSource(
         description, rows, functools.partial(samples, keys[2]), functools.partial(samples, keys[3]), None, TEST_SAMPLES
     )
@@ -101,7 +100,8 @@ def _uniform(keys: Array, numbers: Array, dtype: type) -> Array:
 def read_ratings(path: Path) -> Array:
     """Return the (user, item, rating) records of a MovieLens file or folder. Raises: DataError."""
     if path.is_dir():
-        folder, path = path, files.first_existing([path / name for name in RATINGS]) or path
+        folder = path
+        path = files.first_existing([path / name for name in RATINGS]) or path
         if path == folder:
             raise DataError(f"expected one of {', '.join(RATINGS)} in {folder}, got none of them; give the file of ratings")
     raw = files.read_bytes(path, available() // READING_COST)
@@ -134,7 +134,9 @@ class IndexedRatings(NamedTuple):
 
 def indexed(ratings: Array, seed: int) -> IndexedRatings:
     """Return ratings with numbered users and items, and a random tenth for testing. Raises: DataError."""
-    names, ids, clicked = {}, {}, ratings["rating"] >= LIKED
+    names = {}
+    ids = {}
+    clicked = ratings["rating"] >= LIKED
     for table in ("user", "item"):
         names[table], ids[table] = np.unique(ratings[table], return_inverse=True)
     test, train = np.split(generator(seed, 0).permutation(len(ratings)), [len(ratings) // 10])

@@ -50,7 +50,8 @@ def evaluate(tables: Embeddings, source: ClickSource, comm: Communicator) -> dic
         return comm.allgather(whole)
 
     rows = tables.lookup(clicks.ids)
-    clicked, scores = gathered(clicks.clicked) > 0, dict[str, float]()
+    clicked = gathered(clicks.clicked) > 0
+    scores = dict[str, float]()
     for name, logit in {"test": logits(rows["user"], rows["item"]), "best": clicks.logit}.items():
         if logit is not None:
             logit = gathered(logit)
@@ -67,7 +68,8 @@ def auc(scores: Array, clicked: Array) -> float:
     >>> auc(np.array([1, 2, 2, 3]), np.array([False, False, True, True]))
     0.875
     """
-    positive, negative = np.sort(scores[clicked]), np.sort(scores[~clicked])
+    positive = np.sort(scores[clicked])
+    negative = np.sort(scores[~clicked])
     twice_won = negative.searchsorted(positive, "left").sum() + negative.searchsorted(positive, "right").sum()
     return float(twice_won / (2 * len(positive) * len(negative)))
 
@@ -78,7 +80,8 @@ def best_items(tables: Embeddings, user: int, known: Array, count: int, comm: Co
     Each rank scores the items that it owns, so only the user's row and each rank's best items travel.
     """
     own, rows = tables.shard("item")
-    logit, items = logits(tables.lookup({"user": [user]})["user"], rows), np.arange(own.start, own.stop)
+    logit = logits(tables.lookup({"user": [user]})["user"], rows)
+    items = np.arange(own.start, own.stop)
     order = np.argsort(-logit, kind="stable")
     best = order[~np.isin(items[order], known)][:count]
     candidates = list(zip((-logit[best]).tolist(), items[best].tolist(), strict=True))

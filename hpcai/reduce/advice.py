@@ -110,8 +110,12 @@ def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> L
 
 def predict(reducers: Sequence[tuple[int, Reducer | BucketReducer]], comm: Communicator, link: LinkModel) -> Prediction:
     """Predict the cost of reducing arrays of these lengths with their reducers. Equal on all ranks. Collective."""
-    coding_s, comm_s, last_s, sent = 0.0, 0.0, 0.0, 0.0
-    layout, levels = layout_of(comm), levels_of(comm)
+    coding_s = 0.0
+    comm_s = 0.0
+    last_s = 0.0
+    sent = 0.0
+    layout = layout_of(comm)
+    levels = levels_of(comm)
     for n, reducer in reducers:
         gradient = np.random.default_rng([comm.rank, n]).standard_normal(n, np.float32)
         bucket = reducer if isinstance(reducer, BucketReducer) else BucketReducer([BucketPart(slice(0, n), reducer)])
@@ -183,7 +187,9 @@ def measure_overlap(comm: Communicator, nbytes: int) -> float:
 
     Returns: the saved fraction of the shorter of both times, 0 to 1; the same on all ranks.
     """
-    x, factor, background = comm.symmetric_empty(max(1, nbytes // 4)), np.zeros((256, 256), np.float32), Background()
+    x = comm.symmetric_empty(max(1, nbytes // 4))
+    factor = np.zeros((256, 256), np.float32)
+    background = Background()
     _fill(x)
     reducing_s = measure_seconds(comm, partial(comm.allreduce, x, "mean"))
     products = max(1, round(reducing_s / measure_seconds(comm, lambda: factor @ factor)))
@@ -197,7 +203,8 @@ def measure_overlap(comm: Communicator, nbytes: int) -> float:
         compute()
         background.wait()
 
-    computing_s, both_s = measure_seconds(comm, compute), measure_seconds(comm, both)
+    computing_s = measure_seconds(comm, compute)
+    both_s = measure_seconds(comm, both)
     return float(np.clip((reducing_s + computing_s - both_s) / min(reducing_s, computing_s), 0.0, 1.0))
 
 
@@ -217,7 +224,8 @@ def _measure_curve(
 ) -> TimeCurve:
     sizes: list[int] = []
     seconds: list[float] = []
-    width, max_bytes = 16, max(largest, 1024)
+    width = 16
+    max_bytes = max(largest, 1024)
     while True:
         x = allocate((comm.size, width), np.float32)
         _fill(x)
@@ -243,7 +251,8 @@ def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[f
     copy_s = measure_seconds(comm, lambda: np.copyto(target, source))
     part = np.zeros((group.size, PART_BYTES // group.size), np.uint8)
     allgather_s = measure_seconds(comm, partial(group.allgather, part))
-    count, copies = int(np.clip(LONGEST_S / allgather_s, 8, 64)), max(1, round(allgather_s / copy_s))
+    count = int(np.clip(LONGEST_S / allgather_s, 8, 64))
+    copies = max(1, round(allgather_s / copy_s))
 
     def with_copies(rows: list[Array], copies: int) -> Iterator[Array]:
         for row in rows:

@@ -60,7 +60,9 @@ class BucketReducer:
     """
 
     def __init__(self, parts: Sequence[BucketPart], smallest: int = 0, warmup: int = 0):
-        self.parts, self.smallest, self.warmup = parts, smallest, warmup
+        self.parts = parts
+        self.smallest = smallest
+        self.warmup = warmup
         self.name = " and ".join(dict.fromkeys(part.reducer.name + ", error feedback" * part.feedback for part in parts))
         self.steps = 0
         self.cost = CostRecord()
@@ -151,7 +153,8 @@ class BucketReducer:
         """Continue from saved `counters`. Counters of another shape, as after another --compress, are ignored."""
         restored = with_counters(self._stored_form(), saved)
         for part, (steps, state) in zip(self.parts, restored if len(self.parts) > 1 else [restored], strict=True):
-            self.steps, part.state = steps, state if part.residual is None else state[1]
+            self.steps = steps
+            part.state = state if part.residual is None else state[1]
 
     def _stored_form(self) -> tuple[Any, ...]:
         """Return the states nested as manifests store them: (steps, state) for each part, or (steps, (None, state)) with error

@@ -170,7 +170,8 @@ def by_scatter(codec: Codec) -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        residual, owed = zero_residual(x), zero_residual(x)
+        residual = zero_residual(x)
+        owed = zero_residual(x)
         reduced = scatter(x, residual, comm, state._replace(owed=owed), feedback=False)
         chunk = owner_chunk(layout_of(comm), x.size, comm.rank)
         residual[chunk] += np.float32(comm.size) * owed[chunk]
@@ -480,7 +481,8 @@ def _payload_layout(payload: Payload) -> PayloadLayout:
 
 
 def _unpack(row: Array, layout: PayloadLayout) -> Payload:
-    parts, offset = [], 0
+    parts = []
+    offset = 0
     for dtype, shape, nbytes in layout:
         raw = row[offset : offset + nbytes]
         if offset % dtype.itemsize and namespace(row) is not np:  # a GPU faults on an element that is not aligned

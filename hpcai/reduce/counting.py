@@ -111,7 +111,8 @@ class _Stopwatch:
     """Times the producer of a stream. first: seconds until the first array. total: all seconds, including `timed_call`."""
 
     def __init__(self) -> None:
-        self.first, self.total = 0.0, 0.0
+        self.first = 0.0
+        self.total = 0.0
 
     def each(self, arrays: Iterable[Array]) -> Iterator[Array]:
         """Yield the arrays, and add up the time that producing them takes."""
@@ -140,8 +141,11 @@ class Counting:
 
     def __init__(self, comm: Collectives, algorithm: str = "auto", gradient: Array | None = None):
         """algorithm: used for all-reduces. gradient: all-reduces of this array or its parts are recorded as kind "gradient"."""
-        self.comm, self.rank, self.size = comm, comm.rank, comm.size
-        self.algorithm, self.gradient = algorithm, gradient
+        self.comm = comm
+        self.rank = comm.rank
+        self.size = comm.size
+        self.algorithm = algorithm
+        self.gradient = gradient
         self.calls: list[Sent] = []
         self.beside_s = 0.0
         self.level: Level = "all"
@@ -186,9 +190,11 @@ class Counting:
         """Yield the stream's arrays and record their calls. Work on an array overlaps with the sending of other arrays, except
         for producing the first array and consuming the last one. Nothing overlaps in a stream of one array.
         """
-        consume_s, count = 0.0, 0
+        consume_s = 0.0
+        count = 0
         while True:
-            begin, before = perf_counter(), producer.total
+            begin = perf_counter()
+            before = producer.total
             x = next(stream, None)
             spent = perf_counter() - begin - (producer.total - before)
             if x is None:
@@ -223,7 +229,9 @@ class _CountingLevel(Counting):
 
     def __init__(self, comm: Collectives, level: Level, parent: Counting):
         super().__init__(comm)
-        self.level, self.calls, self._parent = level, parent.calls, parent
+        self.level = level
+        self.calls = parent.calls
+        self._parent = parent
 
     def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
         """Call Communicator.reduce_scatter and record it."""
@@ -253,7 +261,8 @@ class CostRecord:
     @contextmanager
     def of(self, comm: Collectives, algorithm: str) -> Iterator[Counting]:
         """Yield `comm` wrapped in `Counting`, and record the body of the `with` statement as one reduction."""
-        counting, begin = Counting(comm, algorithm), perf_counter()
+        counting = Counting(comm, algorithm)
+        begin = perf_counter()
         yield counting
         self.count += 1
         self.coding_s += perf_counter() - begin - sum(call.seconds for call in counting.calls)
@@ -268,7 +277,8 @@ class SilentRank:
 
     def __init__(self, rank: int, size: int, layout: NodeLayout | None = None):
         """layout: of the simulated ranks; by default they share one node."""
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         self.layout = layout or NodeLayout.of_sizes([size])
 
     def levels(self) -> Levels | None:

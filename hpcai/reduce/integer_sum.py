@@ -36,7 +36,8 @@ def integer_sum() -> Reducer:
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
-        xp, (limit, lane) = namespace(x), lanes_for(comm.size)
+        xp = namespace(x)
+        (limit, lane) = lanes_for(comm.size)
         scales = integers.block_tops_into(xp.empty(block_count(x.size), np.float32), x, residual)
         comm.allreduce(scales, "max")
         if xp is np:

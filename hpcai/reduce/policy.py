@@ -64,7 +64,8 @@ def by_parts(parts: Sequence[tuple[slice, Reducer]]) -> Reducer:
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         if ends[-1] not in (x.size, None):
             raise ValueError(f"by_parts expected an array of {counted(ends[-1], 'element')}, got {x.size}")
-        states, residual = [], None
+        states = []
+        residual = None
         for (where, reducer), inner in zip(parts, state.states, strict=True):
             reduced = reducer.reduce(x[where], comm, inner)
             x[where] = reduced.mean

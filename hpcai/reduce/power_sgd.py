@@ -70,7 +70,8 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
 
         The state changes in place: a state that was dropped could go back to another stream's pool before it has been read.
         """
-        xp, kernels = namespace(x), kernels_for(x.size)
+        xp = namespace(x)
+        kernels = kernels_for(x.size)
         state = _stacked(state, q_shapes, xp)
         kept = state[0] if state else x[:0]  # kernels take its address for that of all
 
@@ -91,7 +92,9 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
         if namespace(x) is not np:
             return keep_on_gpu(x, residual, comm, state)
-        means, ms, rest = views(x), views(residual), unfactored(x.size)
+        means = views(x)
+        ms = views(residual)
+        rest = unfactored(x.size)
         for s in rest:
             residual[s] += x[s]
 
@@ -154,7 +157,8 @@ def _allocate_factors(xp: Any, shapes: list[tuple[int, int]], extra: int = 0) ->
     elements.
     """
     flat = xp.empty(sum(map(prod, shapes)) + extra, np.float32)
-    factors, offset = [], 0
+    factors = []
+    offset = 0
     for shape in shapes:
         factors.append(flat[offset : offset + prod(shape)].reshape(shape))
         offset += prod(shape)

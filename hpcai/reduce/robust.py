@@ -81,7 +81,8 @@ def _clipped_mean_into(x: Array, comm: Collectives, limit: float | None) -> Arra
     norms[comm.rank] = math.sqrt(ops.sum_of_squares(x))
     comm.allgather(norms)
     norms[np.isnan(norms)] = math.inf
-    middle, norm = float(np.median(norms)), float(norms[comm.rank])
+    middle = float(np.median(norms))
+    norm = float(norms[comm.rank])
     limit = middle if limit is None else limit
     if middle == math.inf:
         x[:] = np.nan
@@ -117,7 +118,8 @@ def median() -> Reducer:
 def _by_sorting(name: str, f: int) -> Reducer:
     @takes(x="T n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        size, length = comm.size, max(SEGMENT, 1024 * comm.size)
+        size = comm.size
+        length = max(SEGMENT, 1024 * comm.size)
         dropped = min(f, (size - 1) // 2)
         for start in range(0, x.size, length):
             segment = x[start : start + length]
@@ -143,7 +145,8 @@ def _sorted_rows(rows: Array) -> list[Array]:
     if count > MAX_NETWORK_ROWS:
         rows.sort(axis=0)
         return list(rows)
-    ordered, spare = list(rows), np.empty_like(rows[0])
+    ordered = list(rows)
+    spare = np.empty_like(rows[0])
     for i in (i for turn in range(count) for i in range(turn % 2, count - 1, 2)):  # odd-even transposition
         np.fmin(ordered[i], ordered[i + 1], out=spare)
         np.maximum(ordered[i], ordered[i + 1], out=ordered[i + 1])

@@ -155,7 +155,9 @@ def cross_check(
     if not (differs if world is None or world is comm else any_true(world, differs)):
         return None
     rounds += [(shift, digest_at(shift)) for shift in FURTHER_SHIFTS]
-    wrong, suspects, random = set[int](), set[int](), False
+    wrong = set[int]()
+    suspects = set[int]()
+    random = False
     for pairs in by_part(rounds):
         witnesses = Counter(value for _, value in set(pairs))
         confirmed = [value for value, count in witnesses.items() if count > 1]
@@ -225,7 +227,9 @@ class Verified:
     """
 
     def __init__(self, comm: Communicator):
-        self.comm, self.rank, self.size = comm, comm.rank, comm.size
+        self.comm = comm
+        self.rank = comm.rank
+        self.size = comm.size
         self.layout = comm.layout
         self.fault: Fault | None = None
 
@@ -234,7 +238,8 @@ class Verified:
         levels = self.comm.levels()
         if levels is None:
             return None
-        node, rail = Verified(levels.node), Verified(levels.rail)
+        node = Verified(levels.node)
+        rail = Verified(levels.rail)
 
         @contextlib.contextmanager
         def phase() -> Iterator[None]:
@@ -260,21 +265,25 @@ class Verified:
             raise ValueError(f"Verified.allreduce expected sum, max, min, or the mean of floats; got {op!r} of {x.dtype}")
         if len(calls := sorted(distinct(self.comm, f"{op} of {x.size} {x.dtype}"))) > 1:
             raise RankMismatch(f"Verified.allreduce expected the same call on all ranks, got {calls[0]} and {calls[1]}")
-        flat, length = x.reshape(-1), max(SEGMENT_BYTES // x.itemsize, 1024 * self.size)
+        flat = x.reshape(-1)
+        length = max(SEGMENT_BYTES // x.itemsize, 1024 * self.size)
         for start in range(0, flat.size, length):
             self._reduce_segment(flat[start : start + length], op)
         return x
 
     def _reduce_segment(self, segment: Array, op: str) -> None:
-        size, width = self.size, -(-segment.size // self.size)
+        size = self.size
+        width = -(-segment.size // self.size)
         chunks = [segment[rank * width : (rank + 1) * width] for rank in range(size)]
-        rows, sent = np.empty((size, width), segment.dtype), list[str]()
+        rows = np.empty((size, width), segment.dtype)
+        sent = list[str]()
 
         def fold(shift: int) -> Array:
             """Return the fold of the chunk of the rank `shift` places before this one."""
             for rank, row in enumerate(rows):
                 chunk = chunks[(rank - shift) % size]
-                row[: chunk.size], row[chunk.size :] = chunk, 0
+                row[: chunk.size] = chunk
+                row[chunk.size :] = 0
             if not sent:  # every later round must deliver the same bits
                 sent.extend(digest(rows[(rank + shift) % size]) for rank in range(size))
             self._exchange(rows, [sent[(rank - shift) % size] for rank in range(size)])

@@ -54,7 +54,8 @@ def schema() -> dict[str, Any]:
 
 def markdown(version: Version, card: dict[str, Any]) -> str:
     """Return the card as a Markdown page."""
-    options, code = card["options"] or {}, card["code"] or {}
+    options = card["options"] or {}
+    code = card["code"] or {}
     changed = " with changes" if code.get("changes") else ""
     versions = card["versions"] or {}
     sections = {

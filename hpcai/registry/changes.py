@@ -65,7 +65,8 @@ def register(registry: Registry, name: str, checkpoint: str, key: str = "", numb
 
 def _try_register(registry: Registry, name: str, checkpoint: str, key: str, number: int | None) -> Version | None:
     """Register a version. Return None if `collect` gave its folder up meanwhile."""
-    folder, fields = history.unique_name(), dict[str, Any]()
+    folder = history.unique_name()
+    fields = dict[str, Any]()
     path = registry.writable() / VERSIONS / folder
 
     def decide(state: State) -> dict[str, Any]:
@@ -212,7 +213,8 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
     Raises: CheckpointError if the history is damaged, or lacks a version that was registered; nothing is deleted then.
             UsageError, OSError.
     """
-    folder, deleted = registry.writable(), list[Version]()
+    folder = registry.writable()
+    deleted = list[Version]()
     _require_all_listed(registry)  # first: the record of the decision would take the number of a lost entry
     registry.authorize("gc")
 
@@ -260,7 +262,8 @@ def _expired(model: RegisteredModel, keep: int) -> list[Version]:
 
 def _abandoned(folder: Path, known: Iterable[str], in_use_s: float) -> list[str]:
     """Return the names in a folder that writers created, that are not in `known`, and that are unchanged for `in_use_s`."""
-    now, names = time.time(), {path.name for path in folder.glob("*") if history.UNIQUE_NAME.fullmatch(path.name)}
+    now = time.time()
+    names = {path.name for path in folder.glob("*") if history.UNIQUE_NAME.fullmatch(path.name)}
     return [name for name in sorted(names.difference(known)) if now - _last_modified(folder / name) >= in_use_s]
 
 

@@ -82,7 +82,9 @@ def copy(name: str, checkpoint: str, into: Path, known: Mapping[str, Path], key:
 
 def _copy_file(store: Readable, folder: str, file: str, target: Path, known: Mapping[str, Path]) -> CopiedFile:
     """Copy a file and hash the written bytes. If the registry already has the same file, replace the copy by a hard link."""
-    file_hash, digests, size = hashlib.sha256(), list[str](), 0
+    file_hash = hashlib.sha256()
+    digests = list[str]()
+    size = 0
     with target.open("xb") as out:
         while raw := store.read(folder, file, size, size + PIECE_BYTES):
             out.write(raw)

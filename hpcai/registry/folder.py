@@ -29,7 +29,8 @@ from hpcai.registry.copying import MODEL, SIGNATURE
 from hpcai.registry.signing import keys
 from hpcai.registry.state import State, Version
 
-VERSIONS, PENDING = "versions", "pending"
+VERSIONS = "versions"
+PENDING = "pending"
 
 LISTING_S = 5.0
 """The interval at which `poll` lists the log."""
@@ -49,9 +50,12 @@ class Registry:
 
     def __init__(self, folder: str | Path, identity: str | Path | None = ""):
         self.identity = os.path.expanduser(identity or environment.value_of("IDENTITY"))
-        self.name, self.store, self.folder = str(folder), storage.open_store(folder), storage.local(folder)
+        self.name = str(folder)
+        self.store = storage.open_store(folder)
+        self.folder = storage.local(folder)
         self.place = self.store  # the released name
-        self._state, self.last = State(), history.START
+        self._state = State()
+        self.last = history.START
         self._listing_due = -math.inf
 
     @property
@@ -179,7 +183,8 @@ class Registry:
         """Return the next entry with this user's name and signature, if a policy applies. Raises: AccessDenied."""
         if (rules := policy.governing(self._state.policy, fields)) is None:
             return fields
-        user, action = self._user(rules), policy.action_of(fields)
+        user = self._user(rules)
+        action = policy.action_of(fields)
         if action != "access" and not rules.allows(user, action):
             self.authorize(action)  # records the denial
             raise self._denial(rules, action)

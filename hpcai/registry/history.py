@@ -114,7 +114,8 @@ def append(folder: Path, last: HistoryEntry, fields: dict[str, Any]) -> HistoryE
     _restore_writing(folder)
     number = last.number + 1
     raw = json.dumps(linked(last, fields)).encode() + b"\n"
-    temporary, target = folder / WRITING / unique_name(), folder / LOG / file_name(number)
+    temporary = folder / WRITING / unique_name()
+    target = folder / LOG / file_name(number)
     try:
         write(temporary, raw)
         os.link(temporary, target)

@@ -86,7 +86,8 @@ class CheckedFiles:
     """
 
     def __init__(self, store: Readable, pieces: Pieces):
-        self.store, self.pieces = store, pieces
+        self.store = store
+        self.pieces = pieces
         self._last: tuple[Any, bytes] = (None, b"")
 
     def path(self, name: str) -> str:
@@ -99,7 +100,8 @@ class CheckedFiles:
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
         """Return a file's bytes from start to stop (None: to its end)."""
-        size, length = self.pieces.files[file][0], self.pieces.length
+        size = self.pieces.files[file][0]
+        length = self.pieces.length
         stop = size if stop is None else min(stop, size)
         if start >= stop:
             return b""

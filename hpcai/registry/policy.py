@@ -82,7 +82,8 @@ def permits(policy: Policy, entry: Mapping[str, Any]) -> bool:
             return True
     elif not policy.allows(user, action_of(entry)):
         return False
-    message, signature = signed_bytes(entry), entry.get("signature", "")
+    message = signed_bytes(entry)
+    signature = entry.get("signature", "")
     return any(keys.has_signed(key, message, signature) for key in policy.users[user]["keys"])
 
 

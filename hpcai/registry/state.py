@@ -136,7 +136,8 @@ def _register(state: State, number: int, fields: dict[str, Any]) -> None:
 
 def _promote(state: State, number: int, fields: dict[str, Any]) -> None:
     model = state.models[fields["name"]]
-    version, stage = model.versions[fields["version"] - 1], fields["stage"]
+    version = model.versions[fields["version"] - 1]
+    stage = fields["stage"]
     for leaving in (version, model.at(stage) if stage in EXCLUSIVE_STAGES else None):
         if leaving is not None:
             if leaving.stage == "production":

@@ -72,7 +72,8 @@ def _trusted_pieces(registry: Registry, reference: str, key: str | None) -> tupl
     if version.removed:
         raise CheckpointError(f"{version} was removed from the registry")
     store, name = registry.files(version)
-    digest, signed = version.digest, None
+    digest = version.digest
+    signed = None
     if key:
         try:
             signed = bundle.verify(registry.signature(version), key)

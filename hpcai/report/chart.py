@@ -84,7 +84,8 @@ def _legend(curves: dict[int, Series]) -> str:
 def _axes(curves: Sequence[Series], from_zero: bool) -> tuple[Axis, Axis]:
     last = max(float(curve.x.max()) for curve in curves)
     values = np.concatenate([bound[np.isfinite(bound)] for curve in curves for bound in curve.bounds()])
-    low, high = float(values.min()), float(values.max())
+    low = float(values.min())
+    high = float(values.max())
     if max(-low, high) < 1 / LARGEST:
         low = high = 0.0
     elif math.isclose(low, high):  # a constant with errors of rounding
@@ -93,7 +94,8 @@ def _axes(curves: Sequence[Series], from_zero: bool) -> tuple[Axis, Axis]:
     low, high = (min(0.0, low), high) if from_zero else (low, high)
     if not logarithmic:
         margin = 0.04 * (high - low) or abs(high) / 10 or 1.0
-        low, high = low - margin * (not from_zero or low < 0), high + margin
+        low = low - margin * (not from_zero or low < 0)
+        high = high + margin
     return (
         _axis(0.0, max(last, 6.0), LEFT, WIDTH - RIGHT, False),
         _axis(low, high, HEIGHT - BOTTOM, TOP, logarithmic),
@@ -102,7 +104,8 @@ def _axes(curves: Sequence[Series], from_zero: bool) -> tuple[Axis, Axis]:
 
 def _axis(low: float, high: float, begin: float, end: float, logarithmic: bool) -> Axis:
     scale = np.log10 if logarithmic else np.asarray
-    a, b = float(scale(low)), float(scale(high))
+    a = float(scale(low))
+    b = float(scale(high))
     ticks = decades(low, high) if logarithmic else round_numbers(low, high)
     return Axis(lambda values: begin + (scale(values) - a) / (b - a) * (end - begin), ticks)
 
@@ -175,7 +178,8 @@ def _draw(curve: Series, x: Axis, y: Axis, colour: str) -> str:
 
 def _path(x: np.ndarray, y: np.ndarray) -> str:
     """Return the points as SVG path data, with a new subpath after each gap."""
-    commands, pen = [], "M"
+    commands = []
+    pen = "M"
     for a, b in zip(x.tolist(), y.tolist(), strict=True):
         if math.isfinite(b):
             commands.append(f"{pen}{a:.1f} {b:.1f}")
@@ -192,5 +196,6 @@ def downsample(x: np.ndarray, y: np.ndarray, most: int = POINTS) -> tuple[np.nda
     count = np.add.reduceat(finite.astype(float), cuts)
     count[count == 0] = np.nan
     mean = np.add.reduceat(np.where(finite, y, 0.0), cuts) / count
-    low, high = np.minimum.reduceat(np.where(finite, y, np.inf), cuts), np.maximum.reduceat(np.where(finite, y, -np.inf), cuts)
+    low = np.minimum.reduceat(np.where(finite, y, np.inf), cuts)
+    high = np.maximum.reduceat(np.where(finite, y, -np.inf), cuts)
     return x[cuts], mean, np.where(np.isfinite(low), low, np.nan), np.where(np.isfinite(high), high, np.nan)

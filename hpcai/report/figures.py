@@ -48,10 +48,13 @@ def budget(run: RunRecord) -> TimeBudget:
     """Return how a run spent its time. Pauses between its starts do not count."""
     step_s, comm_s = (run.curve(name).total / 1e3 for name in ("step_ms", "comm_ms"))
     comm_s = min(max(comm_s, 0.0), step_s)
-    total, begun, last = 0.0, 0.0, 0.0
+    total = 0.0
+    begun = 0.0
+    last = 0.0
     for event in run.events:
         if event["kind"] == "begin":
-            total, begun = total + last - begun, event["at"]
+            total = total + last - begun
+            begun = event["at"]
         last = event["at"]
     return TimeBudget(step_s - comm_s, comm_s, max(0.0, total + last - begun - step_s))
 

@@ -96,7 +96,8 @@ def comparison(runs: Sequence[RunRecord]) -> tuple[list[list[str]], int]:
 
     Figures that no run has are left out.
     """
-    varied, results = figures.differing(runs), [figures.result(run) for run in runs]
+    varied = figures.differing(runs)
+    results = [figures.result(run) for run in runs]
     columns = [name for name in COLUMNS if any(result[name] is not None for result in results)]
     own_names = figures.own_names(runs)
     labels = [f"last {name}" for name in own_names] + [COLUMNS[name] for name in columns]

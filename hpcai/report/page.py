@@ -31,7 +31,8 @@ def page(runs: Sequence[RunRecord]) -> str:
 
 
 def _single_run(run: RunRecord) -> str:
-    results, failed = figures.result(run), run.of("failure")
+    results = figures.result(run)
+    failed = run.of("failure")
     names = [name for name in HEADLINE if results[name] is not None]
     headline = "".join(
         f"<div><b>{escape(formatting.figure(name, results[name]))}</b><span>{formatting.COLUMNS[name]}</span></div>"

@@ -17,7 +17,9 @@ from hpcai.monitor.journal import FORMAT
 from hpcai.report.curve import Curve
 from hpcai.train.options.options import RENAMED
 
-METRICS, EVENTS, SUMMARY = "metrics.jsonl", "events.jsonl", "summary.json"
+METRICS = "metrics.jsonl"
+EVENTS = "events.jsonl"
+SUMMARY = "summary.json"
 
 COLUMNS = ("step", "loss", "samples_per_s", "step_ms", "comm_ms")
 """The fields that are read from each step of hpcai.train. Of other runs all fields are read."""

@@ -24,7 +24,8 @@ def text(runs: Sequence[RunRecord]) -> str:
 
 
 def _single_run(run: RunRecord) -> str:
-    results, spent = figures.result(run), figures.budget(run)
+    results = figures.result(run)
+    spent = figures.budget(run)
     total = sum(spent) or 1.0
     rows = [
         (formatting.COLUMNS[name], formatting.figure(name, results[name]))
@@ -67,9 +68,11 @@ def sparkline(values: np.ndarray) -> str:
     finite = mean[np.isfinite(mean)]
     if not len(finite):
         return "-"
-    low, high = float(finite.min()), float(finite.max())
+    low = float(finite.min())
+    high = float(finite.max())
     heights = [-1 if not np.isfinite(point) else round((point - low) / ((high - low) or 1.0) * (len(BARS) - 1)) for point in mean]
-    first, last = formatting.number(finite[0]), formatting.number(finite[-1])
+    first = formatting.number(finite[0])
+    last = formatting.number(finite[-1])
     return f"{''.join(' ' if height < 0 else BARS[height] for height in heights)}  {first} to {last}"
 
 

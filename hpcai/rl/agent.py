@@ -26,7 +26,8 @@ class Agent:
 
     def __init__(self, observation_space: Any, action_space: Any, policy: Any, value: Any, seed: int):
         """value: None for an agent without a value network, which does not standardize observations either."""
-        self.observation_space, self.width = observation_space, spaces.width(observation_space)
+        self.observation_space = observation_space
+        self.width = spaces.width(observation_space)
         self.action_space = action_space
         self.distribution = spaces.distribution(action_space)
         self._inputs = (observation_space.shape if isinstance(observation_space, spaces.Box) else ()) or (self.width,)
@@ -42,7 +43,8 @@ class Agent:
         self.layout = arena.layout(shapes | extras)
         self.flat = np.zeros(self.layout.size, np.float32)
         self.parameters = arena.views(self.flat, self.layout)
-        self.spans, start = dict[str, slice](), 0
+        self.spans = dict[str, slice]()
+        start = 0
         for role, net in self.networks.items():
             self.spans[role], start = slice(start, start + net.layout.size), start + net.layout.size
             self.flat[self.spans[role]] = net.initial
@@ -50,7 +52,8 @@ class Agent:
         self.trained_size = self.spans["log_std"].stop
         for name in ("observations.deviation", "returns.deviation") if extras else ():
             self.parameters[name][...] = 1
-        self.steps, self.history = 0, list[dict[str, Any]]()
+        self.steps = 0
+        self.history = list[dict[str, Any]]()
         self._policy = BoundPolicy(self, self.flat)
 
     def __repr__(self) -> str:
@@ -112,7 +115,9 @@ class BoundPolicy:
     """An agent's policy on a flat buffer of the agent's layout, such as an older or a perturbed copy."""
 
     def __init__(self, agent: Agent, flat: Array):
-        self.flat, self.log_std, self._agent = flat, flat[agent.spans["log_std"]], agent
+        self.flat = flat
+        self.log_std = flat[agent.spans["log_std"]]
+        self._agent = agent
         self._parameters = arena.views(flat, agent.layout)
         self._forward = agent.networks["policy"].bind(flat[agent.spans["policy"]], None)[0]
 
@@ -130,7 +135,8 @@ def update_statistics(mean: Array, deviation: Array, count: int, rows: Array) ->
     (4.0, 10.0)
     """
     columns = rows.T.astype(np.float64, order="C")
-    share, shift = len(rows) / (count + len(rows)), columns.mean(1) - mean
+    share = len(rows) / (count + len(rows))
+    shift = columns.mean(1) - mean
     variance = (1 - share) * (np.square(deviation, dtype=np.float64) + share * shift**2) + share * columns.var(1)
     mean[...] = mean + share * shift
     deviation[...] = np.maximum(np.sqrt(variance), np.maximum(1e-6 * np.abs(mean), 1e-20))

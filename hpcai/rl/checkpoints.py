@@ -71,7 +71,8 @@ class LearnerState:
 
     def restore(self, saved: Checkpoint, path: str = "") -> None:
         """Continue from a snapshot or a checkpoint. Raises: CheckpointError if it belongs to another run."""
-        identity, counters = saved.meta["identity"], saved.meta["reinforcement"]
+        identity = saved.meta["identity"]
+        counters = saved.meta["reinforcement"]
         for name, theirs, own in (("algorithm", identity["model"], self.algorithm), ("seed", identity["seed"], self.seed)):
             if theirs != own:
                 raise CheckpointError(
@@ -80,7 +81,8 @@ class LearnerState:
         _fill(self.agent, saved, path)
         for name, array in self.moments.items():
             array[...] = saved.arrays[f"optimizer.{name}"][: array.size]
-        self.updates, self.samples = counters["updates"], counters["samples"]
+        self.updates = counters["updates"]
+        self.samples = counters["samples"]
 
 
 def _shapes(agent: Agent) -> list[list[Any]]:
@@ -119,7 +121,8 @@ def _fill(agent: Agent, saved: Checkpoint, path: str, takes_bounds: bool = False
         warning = f"{path} lacks the bounds of actions, so they are -1 and 1; if its run had an action_space, give it again"
         log.warn(warning)
     agent.flat[...] = saved.arrays["params"][: agent.flat.size]
-    agent.steps, agent.history = saved.meta["reinforcement"]["steps"], list(saved.meta["reinforcement"]["history"])
+    agent.steps = saved.meta["reinforcement"]["steps"]
+    agent.history = list(saved.meta["reinforcement"]["history"])
 
 
 def _fixed_arrays(agent: Agent, saved: Checkpoint, path: str) -> dict[str, Array]:
@@ -160,7 +163,8 @@ def load(path: str | Path, env: Any, policy: Any = None, value: Any = None) -> A
         return widths[:-1] if widths else None
 
     spaces = [getattr(env, f"single_{name}", getattr(env, name)) for name in ("observation_space", "action_space")]
-    policy, value = (hidden("policy.") or []) if policy is None else policy, hidden("value.") if value is None else value
+    policy = (hidden("policy.") or []) if policy is None else policy
+    value = hidden("value.") if value is None else value
     agent = Agent(spaces[0], spaces[1], policy, value, 0)
     first = env.envs[0] if isinstance(env, Environments) else env
     _fill(agent, saved, path, getattr(first, "has_default_bounds", False))

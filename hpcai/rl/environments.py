@@ -56,7 +56,8 @@ class Environments(gymnasium.vector.VectorEnv):
         reference = comm.broadcast_object(kinds[0])
         if other := votes.first(comm, next((kind for kind in kinds if kind != reference), None)):
             raise UsageError(f"expected the same count and spaces for all environments and ranks, got {reference} and {other}")
-        self.single_observation_space, self.single_action_space = first.observation_space, first.action_space
+        self.single_observation_space = first.observation_space
+        self.single_action_space = first.action_space
         self.observation_space = gymnasium.vector.utils.batch_space(first.observation_space, self.num_envs)
         self.action_space = gymnasium.vector.utils.batch_space(first.action_space, self.num_envs)
         self.metadata = {**first.metadata, "autoreset_mode": gymnasium.vector.AutoresetMode.NEXT_STEP}
@@ -68,7 +69,8 @@ class Environments(gymnasium.vector.VectorEnv):
         for env in self.envs:
             env.close()
         self.envs = comm.on_all(lambda: [self._make(number) for number in self.local])
-        self._ended, self._finished = [False] * len(self.envs), list[tuple[int, Transition]]()
+        self._ended = [False] * len(self.envs)
+        self._finished = list[tuple[int, Transition]]()
         self._observations: list[Any] | None = None
         self._running = set[int]()
 
@@ -124,8 +126,10 @@ class Environments(gymnasium.vector.VectorEnv):
     def _gather_results(self) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
         own = [(self.local[index], transition) for index, transition in self.drain()]
         self._observations = self._observations or [None] * self.num_envs
-        rewards, (terminated, truncated) = np.zeros(self.num_envs), np.zeros((2, self.num_envs), bool)
-        results, infos = dict(pair for part in self.comm.allgather_object(own) for pair in part), dict[str, Any]()
+        rewards = np.zeros(self.num_envs)
+        (terminated, truncated) = np.zeros((2, self.num_envs), bool)
+        results = dict(pair for part in self.comm.allgather_object(own) for pair in part)
+        infos = dict[str, Any]()
         for number in sorted(results):
             self._observations[number], rewards[number], terminated[number], truncated[number], info = results[number]
             infos = self._add_info(infos, info, number)
@@ -138,7 +142,8 @@ class Environments(gymnasium.vector.VectorEnv):
     @contextlib.contextmanager
     def reserved(self) -> Iterator[None]:
         """Within this context an algorithm steps the environments, and `reset` and `step` would disturb its episodes."""
-        self._reserved, self._observations = True, None
+        self._reserved = True
+        self._observations = None
         try:
             yield
         finally:
@@ -181,7 +186,8 @@ class Environments(gymnasium.vector.VectorEnv):
                     self._finished.append((index, transition))
             if self._finished or not wait:
                 break
-        finished, self._finished = self._finished, []
+        finished = self._finished
+        self._finished = []
         for index, transition in finished:
             self._ended[index] = transition[2] or transition[3]
         return finished

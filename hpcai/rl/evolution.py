@@ -62,7 +62,8 @@ def evolution_strategies(
         return agent
 
     def generations(state: LearnerState) -> Iterator[loop.IterationReport]:
-        agent, optimizer = state.agent, adamw(weight_decay=weight_decay)
+        agent = state.agent
+        optimizer = adamw(weight_decay=weight_decay)
         policies = [BoundPolicy(agent, agent.flat.copy()) for _ in envs.local]
         used = np.zeros(agent.flat.size, np.float32)  # 0 in the gaps between arrays
         for slot in agent.layout.slots:
@@ -112,9 +113,11 @@ def _episodes(
 
     perturb: writes a member's parameters, and returns the seed of its episode.
     """
-    results, distribution = np.zeros((3, population)), agent.distribution
+    results = np.zeros((3, population))
+    distribution = agent.distribution
     waiting = (member for member in range(population) if member % envs.num_envs in envs.local)
-    members, started = dict[int, int](), set[int]()
+    members = dict[int, int]()
+    started = set[int]()
 
     def start_next(index: int) -> None:
         if (member := next(waiting, None)) is not None:

@@ -73,7 +73,8 @@ def network(role: str, source: Any, inputs: tuple[int, ...], outputs: int, seed:
 
 def _mlp(inputs: tuple[int, ...], hidden: Sequence[int], outputs: int, last_gain: float) -> list[Layer]:
     """Return an MLP with ReLU. A small last layer makes all actions about equally likely at first (arXiv:2006.05990)."""
-    widths, parts = [prod(inputs), *hidden, outputs], [layers.flatten(inputs)] * (len(inputs) != 1)
+    widths = [prod(inputs), *hidden, outputs]
+    parts = [layers.flatten(inputs)] * (len(inputs) != 1)
     for number, (before, after) in enumerate(itertools.pairwise(widths), 1):
         gain = last_gain if number > len(hidden) else 1.0
         weight = Parameter((before, after), gain / sqrt(before), "normal")
@@ -84,7 +85,8 @@ def _mlp(inputs: tuple[int, ...], hidden: Sequence[int], outputs: int, last_gain
 
 def _of_model(model: models.Model, seed: int) -> Network:
     def bind(flat: Array, flat_grads: Array | None) -> Passes:
-        params, caches = models.per_layer(model, flat), models.caches(model)
+        params = models.per_layer(model, flat)
+        caches = models.caches(model)
         grads = [] if flat_grads is None else models.per_layer(model, flat_grads)
         if flat_grads is None and all(layer.kind in ("linear", "relu") and not layer.transposed for layer in model.layers):
             return functools.partial(_mlp_forward, params), lambda dy: None

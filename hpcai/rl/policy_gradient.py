@@ -128,17 +128,21 @@ def _iterations(state: LearnerState, envs: Environments, settings: PpoSettings) 
 
     collector = rollout.Collector(agent, envs, settings.rollout, stream(RESETS).integers(2**31, size=envs.num_envs).tolist())
     gradients = _Gradients(agent, envs, settings)
-    optimizer, trained = adam(eps=1e-5), slice(0, agent.trained_size)
+    optimizer = adam(eps=1e-5)
+    trained = slice(0, agent.trained_size)
     moments = {name: array[trained] for name, array in state.moments.items()}
     collector.begin(stream(NOISE))
     while True:
         collected = collector.finish()
         if settings.overlap:
             collector.begin(stream(NOISE, 1))
-        samples, order, lr = _samples(state, envs, collected, settings), stream(ORDER), rate_at(settings.lr, agent.iterations)
+        samples = _samples(state, envs, collected, settings)
+        order = stream(ORDER)
+        lr = rate_at(settings.lr, agent.iterations)
         count = int(collected.valid.sum())
         for _ in range(settings.epochs if samples else 0):
-            shuffled, minibatches = order.permutation(count), -(-count // settings.batch)
+            shuffled = order.permutation(count)
+            minibatches = -(-count // settings.batch)
             for i in range(minibatches):
                 grads = gradients.compute(samples, shuffled[count * i // minibatches : count * (i + 1) // minibatches])
                 scale = clipping.factor(clipping.norm(grads), settings.max_grad_norm)
@@ -156,15 +160,19 @@ def _samples(state: LearnerState, envs: Environments, collected: rollout.Rollout
     """Update the agent's statistics. Return the valid steps: inputs, samples, log-probabilities, standardized advantages and
     standardized returns; nothing if no step is valid. Collective.
     """
-    agent, valid, parameters = state.agent, collected.valid, state.agent.parameters
+    agent = state.agent
+    valid = collected.valid
+    parameters = state.agent.parameters
     if not valid.any():
         return ()
     forward = agent.networks["value"].bind(agent.flat[agent.spans["value"]], None)[0]
     own = np.stack([forward(agent.inputs(collected.observations[i], parameters))[:, 0] for i in envs.local])
-    mean, deviation = parameters["returns.mean"], parameters["returns.deviation"]
+    mean = parameters["returns.mean"]
+    deviation = parameters["returns.deviation"]
     values = envs.gather(own).astype(np.float64) * deviation + mean if state.samples else np.zeros((envs.num_envs, own.shape[1]))
     estimates = rollout.advantages(collected.rewards, values, collected.ends, settings.gamma, settings.gae_lambda)[valid]
-    returns, rows = estimates + values[:, :-1][valid], collected.observations[:, :-1][valid]
+    returns = estimates + values[:, :-1][valid]
+    rows = collected.observations[:, :-1][valid]
     update_statistics(mean, deviation, state.samples, returns[:, None])
     update_statistics(parameters["observations.mean"], parameters["observations.deviation"], state.samples, rows)
     state.samples += len(rows)
@@ -181,7 +189,9 @@ class _Gradients:
     """The gradient of PPO's loss over a minibatch: this rank's pieces, and their sum over all ranks."""
 
     def __init__(self, agent: Agent, envs: Environments, settings: PpoSettings):
-        self._agent, self._comm, self._settings = agent, envs.comm, settings
+        self._agent = agent
+        self._comm = envs.comm
+        self._settings = settings
         pieces = [(grain, role) for grain in range(settings.grains) for role in ("policy", "value")]
         pieces = pieces[envs.comm.chunk(len(pieces))]
         self._grads = {grain: np.zeros(agent.trained_size, np.float32) for grain, _ in pieces}
@@ -190,11 +200,14 @@ class _Gradients:
             for grain, role in pieces
         }
         self._sums = envs.comm.symmetric_empty(agent.trained_size + 1, np.int64)  # the last element counts overflows
-        self._total, self._metrics = np.zeros(agent.trained_size, np.float32), np.zeros((2, settings.grains))
+        self._total = np.zeros(agent.trained_size, np.float32)
+        self._metrics = np.zeros((2, settings.grains))
 
     def compute(self, samples: tuple[Array, ...], minibatch: Array) -> Array:
         """Return the mean gradient over these samples. Collective. Raises: NonFiniteError, on all ranks."""
-        count, grains, sums = len(minibatch), self._settings.grains, self._sums
+        count = len(minibatch)
+        grains = self._settings.grains
+        sums = self._sums
         sums[...] = 0
         for grain, grads in self._grads.items():
             indices = minibatch[count * grain // grains : count * (grain + 1) // grains]
@@ -219,7 +232,8 @@ class _Gradients:
     def _policy_piece(self, grain: int, x: Array, actions: Array, old_logs: Array, advantages: Array, scale: float) -> None:
         """Write the gradient of -scale * sum(min(ratio * advantage, clipped ratio * advantage) + entropy bonus)."""
         (forward, backward), span = self._passes[grain, "policy"], self._agent.spans["log_std"]
-        distribution, clip = self._agent.distribution, self._settings.clip
+        distribution = self._agent.distribution
+        clip = self._settings.clip
         logs, saved = distribution.log_probability(forward(x), self._agent.flat[span], actions)
         change = logs - old_logs
         ratio = np.exp(change)

@@ -42,8 +42,12 @@ class Collector:
 
     def __init__(self, agent: Agent, envs: Environments, length: int, seeds: list[int]):
         """Reset all environments. seeds: one for each environment of all ranks."""
-        self._agent, self._envs, self._length = agent, envs, length
-        self._policy, own, distribution = BoundPolicy(agent, agent.flat.copy()), len(envs.local), agent.distribution
+        self._agent = agent
+        self._envs = envs
+        self._length = length
+        self._policy = BoundPolicy(agent, agent.flat.copy())
+        own = len(envs.local)
+        distribution = agent.distribution
         self._block = max(1, min(MAX_BLOCK, envs.num_envs, BLOCK_NUMBERS // agent.width))
         self._offset = envs.local.start % self._block
         self._current = np.zeros((-(-(self._offset + own) // self._block) * self._block, agent.width), np.float32)
@@ -51,9 +55,12 @@ class Collector:
         self._observations = np.zeros((own, length + 1, agent.width), np.float32)
         self._outputs = np.zeros((own, length, distribution.outputs), np.float32)
         self._samples = np.zeros((own, length, distribution.columns), np.float32)
-        self._rewards, self._ends = np.zeros((own, length)), np.zeros((own, length), np.int8)
-        self._noise, self._done = np.zeros(0, np.float32), [length] * own
-        self._was_ended, self._running_returns = np.zeros(envs.num_envs, bool), np.zeros(envs.num_envs)
+        self._rewards = np.zeros((own, length))
+        self._ends = np.zeros((own, length), np.int8)
+        self._noise = np.zeros(0, np.float32)
+        self._done = [length] * own
+        self._was_ended = np.zeros(envs.num_envs, bool)
+        self._running_returns = np.zeros(envs.num_envs)
         envs.drain()
         for index, number in enumerate(envs.local):
             envs.start_reset(index, seeds[number])
@@ -71,7 +78,9 @@ class Collector:
 
     def advance(self, wait: bool) -> bool:
         """Record the steps that have finished, and start the next steps. Return whether any step had finished."""
-        finished, idle, space = self._envs.finished(wait), [], self._agent.observation_space
+        finished = self._envs.finished(wait)
+        idle = []
+        space = self._agent.observation_space
         for index, (observation, reward, terminated, truncated, info) in finished:
             step = self._done[index]
             self._observations[index, step + 1] = self._current[self._offset + index] = spaces.rows(space, observation)
@@ -86,7 +95,8 @@ class Collector:
         return bool(finished)
 
     def _act(self, idle: list[int]) -> None:
-        distribution, steps = self._agent.distribution, [self._done[index] for index in idle]
+        distribution = self._agent.distribution
+        steps = [self._done[index] for index in idle]
         for start in {(self._offset + index) // self._block * self._block for index in idle}:
             self._latest[start : start + self._block] = self._policy.outputs(self._current[start : start + self._block])
         in_step = len(idle) == len(self._done) and len(set(steps)) == 1  # then slices serve, which are faster
@@ -115,14 +125,17 @@ class Collector:
         """Return the valid steps, and the returns of the episodes that have ended."""
         valid = np.column_stack([~self._was_ended, ends[:, :-1] == CONTINUED])
         totals = self._running_returns[:, None] + rewards.cumsum(1)
-        returns, starts, counted = [], np.zeros(len(ends), int), np.zeros(len(ends))
+        returns = []
+        starts = np.zeros(len(ends), int)
+        counted = np.zeros(len(ends))
         for number, step in np.argwhere(ends).tolist():
             if ends[number, step] == DROPPED:
                 valid[number, starts[number] : step + 1] = False
             else:
                 returns.append(float(totals[number, step] - counted[number]))
             starts[number], counted[number] = step + 1, totals[number, step]
-        self._was_ended, self._running_returns = ends[:, -1] != CONTINUED, totals[:, -1] - counted
+        self._was_ended = ends[:, -1] != CONTINUED
+        self._running_returns = totals[:, -1] - counted
         return valid, returns
 
 

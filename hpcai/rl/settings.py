@@ -25,5 +25,6 @@ def rate_at(lr: Rate, iteration: int) -> float:
 def require_memory(nbytes: int, subject: str, advice: str) -> None:
     """Raise UsageError if this process cannot get so many bytes."""
     if nbytes > (free := memory.available()):
-        needs, has = math.ceil(nbytes / 2**20), free // 2**20
+        needs = math.ceil(nbytes / 2**20)
+        has = free // 2**20
         raise UsageError(f"{subject} needs {needs:,} MiB on each rank, but {has:,} MiB are free; {advice}")

@@ -32,14 +32,16 @@ class SolverEnv(gymnasium.Env):
     """
 
     def __init__(self, channel: Channel, group: int | None = None, action_space: Any = None):
-        self.channel, self.group = channel, channel.groups[0] if group is None else group
+        self.channel = channel
+        self.group = channel.groups[0] if group is None else group
         if not channel.actions:
             raise UsageError("expected a solver with an action, got one that declares only observations")
         self.observation_space = _joined({name: _observed(array) for name, array in channel.observations.items()})
         self.has_default_bounds = action_space is None
         if action_space is None:
             action_space = _joined({name: _default_action(array) for name, array in channel.actions.items()})
-        self.action_space, self._named = action_space, isinstance(action_space, gymnasium.spaces.Dict)
+        self.action_space = action_space
+        self._named = isinstance(action_space, gymnasium.spaces.Dict)
         parts = dict(action_space.items()) if self._named else {next(iter(channel.actions)): action_space}
         if parts.keys() != channel.actions.keys() or not all(_fits(parts[name], channel.actions[name]) for name in parts):
             expected = ", ".join(map(str, channel.actions.values()))
@@ -85,7 +87,8 @@ class SolverEnv(gymnasium.Env):
                 raise NonFiniteError(f"{MAX_RESETS} resets in a row have failed; {report.dropped}")
             self.start_reset()
             return None
-        was_reset, self._resets = self._resets > 0, 0
+        was_reset = self._resets > 0
+        self._resets = 0
         self._drops = self._drops if was_reset else self._drops + 1 if report.dropped else 0
         if self._drops > MAX_RESETS:
             raise NonFiniteError(f"{MAX_RESETS} episodes in a row have failed in their first step; {report.dropped}")

@@ -12,7 +12,10 @@ from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.rl.library import gymnasium
 
-Box, Dict, Discrete, Tuple = gymnasium.spaces.Box, gymnasium.spaces.Dict, gymnasium.spaces.Discrete, gymnasium.spaces.Tuple
+Box = gymnasium.spaces.Box
+Dict = gymnasium.spaces.Dict
+Discrete = gymnasium.spaces.Discrete
+Tuple = gymnasium.spaces.Tuple
 
 
 def width(space: Any) -> int:
@@ -59,7 +62,10 @@ class Categorical:
     """The distribution over a Discrete space: a network's outputs are logits, and a sample is a row with the action's index."""
 
     def __init__(self, space: Any):
-        self.outputs, self.columns, self.deviations, self._start = int(space.n), 1, 0, int(space.start)
+        self.outputs = int(space.n)
+        self.columns = 1
+        self.deviations = 0
+        self._start = int(space.start)
 
     def noise(self, rng: np.random.Generator, shape: tuple[int, ...]) -> Array:
         """Return the random numbers of `shape` samples."""
@@ -107,8 +113,10 @@ class Gaussian:
         self._low = np.concatenate([box.low.ravel() for box in self._boxes.values()]).astype(np.float64)
         self._high = np.concatenate([box.high.ravel() for box in self._boxes.values()]).astype(np.float64)
         bounded = np.isfinite(self._low) & np.isfinite(self._high)
-        low, high = np.where(bounded, self._low, -1), np.where(bounded, self._high, 1)
-        self._centre, self._radius = high / 2 + low / 2, high / 2 - low / 2
+        low = np.where(bounded, self._low, -1)
+        high = np.where(bounded, self._high, 1)
+        self._centre = high / 2 + low / 2
+        self._radius = high / 2 - low / 2
         self.outputs = self.columns = self.deviations = self._low.size
 
     def noise(self, rng: np.random.Generator, shape: tuple[int, ...]) -> Array:
@@ -122,7 +130,8 @@ class Gaussian:
     def actions(self, samples: Array) -> Any:
         """Return samples as a batch of the environment's actions."""
         values = np.minimum(np.maximum(samples * self._radius + self._centre, self._low), self._high)
-        actions, start = {}, 0
+        actions = {}
+        start = 0
         for name, box in self._boxes.items():
             actions[name] = values[:, start : start + box.low.size].reshape(len(values), *box.shape).astype(box.dtype)
             start += box.low.size

@@ -94,7 +94,8 @@ class StepExchange:
 
     def _agree_on_names(self, comm: Communicator) -> dict[str, float]:
         """Give the names that any rank has logged for the first time their positions, and return their means. Collective."""
-        own, self._new = self._new, {}
+        own = self._new
+        self._new = {}
         names = list(comm.allreduce_object(dict.fromkeys(own), operator.or_))
         if (count := len(self._positions) + len(names)) > MAX_NAMES:
             raise UsageError(

@@ -34,7 +34,9 @@ PATIENCE_S, PATIENCE_IN_JOB_S = 5.0, 150.0
 nobody watches it, and an NFS server releases the lock of a lost node only after 90 s.
 """
 
-ANNOUNCE_AFTER_S, PAUSE_S, MAX_BYTES = 1.0, 0.1, 4096
+ANNOUNCE_AFTER_S = 1.0
+PAUSE_S = 0.1
+MAX_BYTES = 4096
 
 TAKEN = (errno.EACCES, errno.EAGAIN)
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
@@ -55,13 +57,15 @@ class Locks:
     """The locks of one run, taken by its rank 0. token: identifies the run, so that its ranks recognize each other's locks."""
 
     def __init__(self, folders: Sequence[Path], token: str = ""):
-        self.folders, self.token = folders, token or uuid.uuid4().hex
+        self.folders = folders
+        self.token = token or uuid.uuid4().hex
         self._locked: dict[Key, list[Path]] = {}
         self._released = False
 
     def take(self, patience_s: float | None = None) -> None:
         """Take all locks. Raises: FolderTaken after `patience_s` seconds; OSError or UsageError if no lock is possible."""
-        began, announced = time.monotonic(), False
+        began = time.monotonic()
+        announced = False
         patience_s = patience() if patience_s is None else patience_s
         while (refusal := self._attempt()) is not None:
             waited = time.monotonic() - began
@@ -116,7 +120,8 @@ class Locks:
         return None
 
     def _attempt_one(self, folder: Path) -> str | None:
-        created, path = _make(folder), folder / NAME
+        created = _make(folder)
+        path = folder / NAME
         with contextlib.suppress(FileNotFoundError):
             key = _key(path.lstat())
             if key in self._locked:  # the same folder under another name

@@ -16,7 +16,10 @@ from hpcai.core.text import duration
 REDRAW_S, LINE_S = 0.1, 10.0
 """Seconds between two updates of the line on a terminal, and between two lines elsewhere."""
 
-SHORTEST_BAR, LONGEST_BAR, GAP, USUAL_COLUMNS = 8, 40, "  ", 80
+SHORTEST_BAR = 8
+LONGEST_BAR = 40
+GAP = "  "
+USUAL_COLUMNS = 80
 
 MAX_VALUES = 4
 """How many of a run's logged values the line shows: those that were logged first."""
@@ -34,7 +37,8 @@ class ProgressLine:
         self.steps_per_epoch = steps_per_epoch
         self.epochs = -(-steps // steps_per_epoch) if steps and steps_per_epoch else 0
         self.terminal = terminal()
-        self.drawn, self.is_visible = perf_counter(), False
+        self.drawn = perf_counter()
+        self.is_visible = False
         self._first: tuple[int, float] | None = None
 
     def show(self, step: int, values: Mapping[str, float], rate: Callable[[], float]) -> None:
@@ -96,7 +100,8 @@ def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
     >>> fit_line(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 30)
     'epoch 1/2  step 25/100'
     """
-    shown, available = list(parts), width - 1
+    shown = list(parts)
+    available = width - 1
     while len(shown) > 1 and len(GAP.join(shown)) > available:
         shown.pop()
     text = GAP.join(shown)[: max(0, available)]
@@ -146,7 +151,8 @@ def _launcher_pid() -> int:
 
     The launcher's helper processes on this node may be between the launcher and the ranks.
     """
-    launcher, pid = 0, os.getppid()
+    launcher = 0
+    pid = os.getppid()
     while pid > 1:
         name = Path(f"/proc/{pid}/comm").read_text().strip()
         launcher = pid if name.startswith(("mpirun", "mpiexec", "prterun", "orterun", "srun")) else launcher

@@ -162,7 +162,8 @@ class Run:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        stack, self._stack = self._stack, None
+        stack = self._stack
+        self._stack = None
         assert stack is not None
         if self._loop is not None:
             self._loop.close()

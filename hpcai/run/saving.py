@@ -208,8 +208,10 @@ class Saver:
         """
         _all_done(self.comm, self._before or [])  # threads of the former saver may still be writing
         self._has_begun = True
-        recovered, self._before = self._before is not None, None
-        store, retention = self.store, self.retention
+        recovered = self._before is not None
+        self._before = None
+        store = self.store
+        retention = self.retention
 
         def tidied() -> bool:
             attempt(store.discard)

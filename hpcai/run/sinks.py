@@ -125,7 +125,8 @@ class Sinks:
                 closing.callback(self._open.pop().close)
 
     def _built_in(self) -> list[Sink]:
-        folder, monitoring = self._folder, self._monitoring
+        folder = self._folder
+        monitoring = self._monitoring
         sinks: list[Sink] = [] if folder is None else [Journal(folder / "events.jsonl")]
         if monitoring.textfile is not None or monitoring.port is not None:
             from hpcai.monitor.prometheus import Prometheus

@@ -34,8 +34,12 @@ class ClientAccess:
 
     def __init__(self, read_policy: Callable[[], Policy | None], audit: Registry | None):
         """Raises: HpcaiError or OSError if the policy cannot be read or the log cannot be written."""
-        self._read_policy, self._audit, self._policy = read_policy, audit, read_policy()
-        self._counts, self._lock, self._closed = Counter[tuple[str, str, bool]](), threading.Lock(), threading.Event()
+        self._read_policy = read_policy
+        self._audit = audit
+        self._policy = read_policy()
+        self._counts = Counter[tuple[str, str, bool]]()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._problem = ""
         self._key_of = functools.lru_cache(1024)(keys.public_text_of_token)
         if audit is not None:
@@ -56,7 +60,8 @@ class ClientAccess:
     def check(self, token: bytes, method: str, path: str) -> None:
         """Raise HttpError unless the token's user may make this request."""
         action = "metrics" if path == "/metrics" else "read" if method in ("GET", "OPTIONS") else "predict"
-        present, problem = self._policy, self._problem
+        present = self._policy
+        problem = self._problem
         if present is None:
             if problem:
                 raise unavailable(problem)

@@ -54,7 +54,8 @@ def wake_ranks(comm: Communicator) -> None:
         for message in [comm.isend(np.zeros(1, np.uint8), rank) for rank in range(1, comm.size)]:
             message.wait()
         return
-    wake_up, deadline = comm.irecv(np.empty(1, np.uint8), 0), time.monotonic() + POLL_LIMIT_S
+    wake_up = comm.irecv(np.empty(1, np.uint8), 0)
+    deadline = time.monotonic() + POLL_LIMIT_S
     while not wake_up.done() and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL_S)
     wake_up.wait()

@@ -20,7 +20,8 @@ from hpcai.serve.completions import CompletionChunk, CompletionRequest, Generati
 from hpcai.serve.errors import HttpError, context_exceeded
 from hpcai.serve.texts import LanguageModel, TokenizedRequest
 
-MAX_MESSAGES, MAX_SCHEMA_CHARACTERS = 4096, 1 << 15
+MAX_MESSAGES = 4096
+MAX_SCHEMA_CHARACTERS = 1 << 15
 
 UNSUPPORTED_FIELDS = completions.UNSUPPORTED_FIELDS | {
     "add_generation_prompt": (True,),
@@ -113,9 +114,11 @@ def tokenize(model: LanguageModel, body: ChatRequest) -> TokenizedRequest:
     """Render, tokenize and check a request. This may take long, and may run on any thread. Raises: HttpError."""
     if body.top_logprobs and not body.logprobs:
         raise HttpError(400, "top_logprobs: needs logprobs: true", "top_logprobs")
-    schema, prompt = _schema(body), _prompt(model, body)
+    schema = _schema(body)
+    prompt = _prompt(model, body)
     limit = "max_completion_tokens" if body.max_completion_tokens else "max_tokens"
-    max_tokens, fitting = getattr(body, limit), model.context + 1 - len(prompt)
+    max_tokens = getattr(body, limit)
+    fitting = model.context + 1 - len(prompt)
     if fitting < (max_tokens or 1):
         problem, field = (f" and {limit} {max_tokens}", limit) if fitting > 0 else ("", "messages")
         advice = f"at most {fitting} new tokens fit" if fitting > 0 else "shorten the conversation"
@@ -181,7 +184,8 @@ class ChatReply:
     def __init__(self, model: str, body: ChatRequest):
         kind = "chat.completion.chunk" if body.stream else "chat.completion"
         self._head = {"id": f"chatcmpl-{secrets.token_hex(12)}", "object": kind, "created": int(time.time()), "model": model}
-        self._stream, self._begun = body.stream, set[int]()
+        self._stream = body.stream
+        self._begun = set[int]()
         self.with_logprobs = bool(body.logprobs)
 
     def format(self, chunks: Sequence[CompletionChunk]) -> dict[str, Any]:

@@ -166,7 +166,8 @@ def choices(body: CompletionRequest) -> list[SeededPrompt]:
     """Return the texts that the request asks for, in the order of their answers: `n` for each prompt, each with its own seed."""
     several = isinstance(body.prompt, list) and not (body.prompt and isinstance(body.prompt[0], int))
     prompts: Any = body.prompt if several else [body.prompt]
-    seed, count = secrets.randbits(62) if body.seed is None else body.seed, body.n or 1
+    seed = secrets.randbits(62) if body.seed is None else body.seed
+    count = body.n or 1
     if not 1 <= len(prompts) * count <= MAX_CHOICES:
         raise HttpError(400, f"prompt: expected 1 to {MAX_CHOICES} texts in all, got {len(prompts) * count}", "prompt")
     return [SeededPrompt(prompt, (seed + i) % 2**63) for prompt in prompts for i in range(count)]
@@ -217,7 +218,9 @@ class CompletionReply:
     """Formats the response to one request: as a whole, or each event of its stream."""
 
     def __init__(self, model: str, body: CompletionRequest):
-        self._name, self._model, self.with_logprobs = f"cmpl-{secrets.token_hex(12)}", model, body.logprobs is not None
+        self._name = f"cmpl-{secrets.token_hex(12)}"
+        self._model = model
+        self.with_logprobs = body.logprobs is not None
 
     def format(self, chunks: Sequence[CompletionChunk]) -> dict[str, Any]:
         """Return a response with these chunks."""

@@ -16,7 +16,9 @@ class HttpError(Exception):
 
     def __init__(self, status: int, message: str, param: str | None = None, retry_s: int = 0, code: str | None = None):
         super().__init__(message)
-        self.status, self.param, self.retry_s = status, param, retry_s
+        self.status = status
+        self.param = param
+        self.retry_s = retry_s
         self.code = code
 
 

@@ -100,7 +100,8 @@ class Connection(H11Protocol):
             self._header_timer = self.loop.call_later(HEADER_TIMEOUT_S, self.transport.abort)
         elif not self.awaits_header and self._header_timer:
             self._header_timer.cancel()
-            self._header_timer, self.since = None, time.monotonic()
+            self._header_timer = None
+            self.since = time.monotonic()
 
 
 class RepeatFilter(logging.Filter):
@@ -112,12 +113,15 @@ class RepeatFilter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log a record. An OSError is logged without its traceback."""
-        message, now = str(record.msg).partition("\n")[0], time.monotonic()
+        message = str(record.msg).partition("\n")[0]
+        now = time.monotonic()
         if message.startswith("socket.send() raised") or now - self._last.get(message, -QUIET_S) < QUIET_S:
             return False
         self._last[message] = now
         if record.exc_info and isinstance(record.exc_info[1], OSError):
-            record.msg, record.args, record.exc_info = f"{message}: {record.exc_info[1]}", (), None
+            record.msg = f"{message}: {record.exc_info[1]}"
+            record.args = ()
+            record.exc_info = None
         return True
 
 
@@ -141,7 +145,9 @@ class Listener:
         except OSError as error:  # includes ssl.SSLError
             advice = "" if tls.get("ssl_keyfile_password") else "; a key with a password needs --ssl-keyfile-password"
             raise UsageError(f"--ssl-certfile and --ssl-keyfile cannot be used: {error}{advice}") from None
-        self.on_failure, self.server, self.socket = on_failure, uvicorn.Server(config), bind(host, port)
+        self.on_failure = on_failure
+        self.server = uvicorn.Server(config)
+        self.socket = bind(host, port)
         address = self.socket.getsockname()
         name = socket.gethostname() if address[0] in ("0.0.0.0", "::") else address[0]
         self.url = f"http{'s' if config.is_ssl else ''}://{f'[{name}]' if ':' in name else name}:{address[1]}"

@@ -73,7 +73,8 @@ def load(
     rows = RowEngine(partial(_compute_outputs, restored))
     _warm_up(rows, np.zeros((1, *restored.inputs.shape)))
     read, inputs = columns.input_reader(restored.encoding)
-    classes, unseen = scores.class_names(restored) or (), partial(columns.unseen_categories, restored.encoding)
+    classes = scores.class_names(restored) or ()
+    unseen = partial(columns.unseen_categories, restored.encoding)
     return ServedModel(rows, RowModel(name, version, read, inputs, _output_metadata(restored), classes, unseen), inputs)
 
 
@@ -119,7 +120,8 @@ def _engine_request(prompt: Sequence[int], max_tokens: int, body: CompletionRequ
 
 
 def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
-    classes, targets = restored.inputs.classes, restored.inputs.targets
+    classes = restored.inputs.classes
+    targets = restored.inputs.targets
     if not classes:
         return [tensor_metadata("quantity", "FP64", -1, *[targets] * (targets > 1))]
     return [tensor_metadata("label", "BYTES", -1), tensor_metadata("probabilities", "FP32", -1, classes)]

@@ -62,7 +62,10 @@ class ServedModel(NamedTuple):
 class NullMailbox:
     """Replaces the Mailbox on all ranks but rank 0, which alone has clients."""
 
-    closing, pages, model, rejected_path = False, (0, 0), None, ""
+    closing = False
+    pages = (0, 0)
+    model = None
+    rejected_path = ""
 
     def take(self, wait_s: float) -> Commands:
         """Return no commands: they come from rank 0."""
@@ -100,7 +103,10 @@ def run(
     mesh: of all ranks; each replica answers its own requests. load(path): returns a newer version. signal_count(): returns the
     number of signals that this rank has received.
     """
-    comm, versions, open_ids, deadline = mesh.world, [first], set[int](), float("inf")
+    comm = mesh.world
+    versions = [first]
+    open_ids = set[int]()
+    deadline = float("inf")
     while True:
         commands = _next_commands(mailbox, not open_ids, time.monotonic() > deadline)
         if not open_ids:
@@ -169,7 +175,8 @@ def _load_newer(
     mailbox.rejected_path = path if problem else ""
     mailbox.beat()
     if not problem:
-        versions, mailbox.model = [loaded, *versions], loaded.about
+        versions = [loaded, *versions]
+        mailbox.model = loaded.about
     if comm.rank == 0 and problem:
         log.notice(f"{path} is not taken: {problem}", "hpcai.serve")
     elif comm.rank == 0:

@@ -36,7 +36,8 @@ class Ticket:
     """The engine requests of one HTTP request, and the queue of their outputs. pending: each open request's replica."""
 
     def __init__(self, ids: Sequence[int], replicas: Sequence[int]):
-        self.ids, self.pending = tuple(ids), dict(zip(ids, replicas, strict=True))
+        self.ids = tuple(ids)
+        self.pending = dict(zip(ids, replicas, strict=True))
         self.outputs: asyncio.Queue[Any] = asyncio.Queue()
         self.timer: asyncio.TimerHandle | None = None
 
@@ -58,14 +59,24 @@ class Mailbox:
     """
 
     def __init__(self, max_requests: int, stall_s: float, limit_s: float, replicas: int = 1):
-        self.max_requests, self.stall_s, self.limit_s, self.pages = max_requests, stall_s, limit_s, (0, 0)
+        self.max_requests = max_requests
+        self.stall_s = stall_s
+        self.limit_s = limit_s
+        self.pages = (0, 0)
         self.model: Any = None
         self.access_problem: Callable[[], str] = lambda: ""
-        self.closing, self.failure, self.rejected_path = False, "", ""
+        self.closing = False
+        self.failure = ""
+        self.rejected_path = ""
         self.open: dict[int, Ticket] = {}
-        self._load, self._submit, self._cancel = [0] * replicas, list[tuple[int, int, Any]](), list[int]()
-        self._ids, self._changed = itertools.count(1), threading.Condition()
-        self._offered, self._abandoned, self._deadline = "", "", time.monotonic() + stall_s
+        self._load = [0] * replicas
+        self._submit = list[tuple[int, int, Any]]()
+        self._cancel = list[int]()
+        self._ids = itertools.count(1)
+        self._changed = threading.Condition()
+        self._offered = ""
+        self._abandoned = ""
+        self._deadline = time.monotonic() + stall_s
         self._loop: asyncio.AbstractEventLoop | None = None
 
     # For the event loop.
@@ -153,7 +164,9 @@ class Mailbox:
             if self._abandoned:
                 raise HpcaiError(self._abandoned)
             commands = Commands(tuple(self._submit), tuple(self._cancel), self._offered)
-            self._submit, self._cancel, self._offered = [], [], ""
+            self._submit = []
+            self._cancel = []
+            self._offered = ""
         return commands
 
     def close(self) -> None:

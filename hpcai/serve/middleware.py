@@ -68,7 +68,11 @@ class RequestGate:
         count: Callable[[Any, int, float], None],
         authorize: Authorize | None = None,
     ):
-        self.app, self.keys, self.max_bytes, self.count, self.authorize = app, keys, max_bytes, count, authorize
+        self.app = app
+        self.keys = keys
+        self.max_bytes = max_bytes
+        self.count = count
+        self.authorize = authorize
 
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
         """Answer a request."""
@@ -96,7 +100,8 @@ class RequestGate:
                 nonlocal body
                 if body is None:
                     return await receive()
-                message, body = {"type": "http.request", "body": body, "more_body": False}, None
+                message = {"type": "http.request", "body": body, "more_body": False}
+                body = None
                 return message
 
             await self.app(scope, receive_body, send_and_record)
@@ -144,7 +149,8 @@ def _decompress(raw: bytes, max_bytes: int) -> bytes:
 
 async def _read_body(receive: Any, max_bytes: int) -> bytes:
     """Return a request's body. Raises: Refused if it is too long or takes too long."""
-    parts, more = bytearray(), True
+    parts = bytearray()
+    more = True
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             while more:

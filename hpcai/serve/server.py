@@ -152,7 +152,8 @@ def _count_signals() -> Iterator[Callable[[], int]]:
 
     Signals within SIGNAL_DEBOUNCE_S count once: a terminal sends Ctrl-C to all processes, and the launcher forwards it too.
     """
-    count, last = 0, float("-inf")
+    count = 0
+    last = float("-inf")
 
     def note(number: int, frame: Any) -> None:
         nonlocal count, last

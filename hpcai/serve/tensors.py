@@ -103,7 +103,8 @@ def parse_request(raw: bytes, json_bytes: str | None) -> InferenceRequest:
         first = error.errors(include_url=False, include_input=False, include_context=False)[0]
         where = ".".join(map(str, first["loc"])) or "the body"
         raise HttpError(400, f"{where}: {first['msg'].removeprefix('Value error, ')}") from None
-    inputs, offset = dict[str, Array](), cut
+    inputs = dict[str, Array]()
+    offset = cut
     for tensor in body.inputs:
         if tensor.name in inputs:
             raise HttpError(400, f"{tensor.name[:80]}: there are two inputs of this name")
@@ -175,7 +176,8 @@ def _from_bytes(tensor: InputTensor, raw: bytes) -> Array:
 
 
 def _decode_strings(raw: bytes) -> Sequence[str]:
-    strings, offset = [], 0
+    strings = []
+    offset = 0
     while offset < len(raw):
         (length,) = struct.unpack_from("<I", raw, offset)
         if offset + 4 + length > len(raw):

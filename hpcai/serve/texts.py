@@ -63,7 +63,8 @@ class TokenizedRequest(NamedTuple):
 
 def tokenize(model: LanguageModel, body: CompletionRequest) -> TokenizedRequest:
     """Tokenize and check a request. This may take long, and may run on any thread. Raises: HttpError."""
-    choices, per_prompt = completions.choices(body), body.n or 1
+    choices = completions.choices(body)
+    per_prompt = body.n or 1
     prompts = [_prompt_tokens(model, choice.prompt, body) for choice in choices[::per_prompt]]
     max_tokens = [body.max_tokens or _room(model, prompt) for prompt in prompts]
     requests = [
@@ -150,19 +151,26 @@ class _Detokenizer:
     """Converts the tokens of one text to characters, up to a stop sequence."""
 
     def __init__(self, tokens: Tokens, prompt: Sequence[int], stops: Sequence[str], hidden: frozenset[int]):
-        self._tokens, self._hidden, self._decoder = tokens, hidden, tokens.decoder(prompt)
-        self._checker, self.count, self._length = StopChecker(stops), 0, 0
+        self._tokens = tokens
+        self._hidden = hidden
+        self._decoder = tokens.decoder(prompt)
+        self._checker = StopChecker(stops)
+        self.count = 0
+        self._length = 0
         self._previous = tuple(prompt[-PROMPT_TAIL:])
 
     def add(self, index: int, output: Any) -> CompletionChunk:
         """Return the chunk that this token adds to the text."""
         self.count += 1
-        start, ended = self._length, output.ended
+        start = self._length
+        ended = output.ended
         if ended == "stop" or output.token in self._hidden:  # a token that ends the text is no part of it
-            decoded, text = self._tokens.decode([output.token]), ""
+            decoded = self._tokens.decode([output.token])
+            text = ""
         else:
             decoded = self._decoder.add(output.token)
-            text, self._length = self._checker.add(decoded), start + len(decoded)
+            text = self._checker.add(decoded)
+            self._length = start + len(decoded)
         if ended:
             text += self._checker.add(self._decoder.end())
         if self._checker.stopped:

@@ -47,7 +47,8 @@ LARGE_ANSWER_LOGPROBS = 1 << 10
 """An answer with more log probabilities is formatted on that thread too."""
 
 OPENAI_ROUTES = "/v1/models, /v1/completions and /v1/chat/completions"
-TEXT_INPUTS, TEXT_OUTPUTS = [tensor_metadata("text_input", "BYTES", -1)], [tensor_metadata("text_output", "BYTES", -1)]
+TEXT_INPUTS = [tensor_metadata("text_input", "BYTES", -1)]
+TEXT_OUTPUTS = [tensor_metadata("text_output", "BYTES", -1)]
 
 
 class _ModelName(StringConvertor):
@@ -93,8 +94,10 @@ class Routes:
     """
 
     def __init__(self, mailbox: Mailbox, max_response_bytes: int):
-        self.mailbox, self.max_response_bytes = mailbox, max_response_bytes
-        self.metrics, self.began = ServerMetrics(mailbox), int(time.time())
+        self.mailbox = mailbox
+        self.max_response_bytes = max_response_bytes
+        self.metrics = ServerMetrics(mailbox)
+        self.began = int(time.time())
         self._large = ThreadPoolExecutor(1, "hpcai large")  # one at a time, to bound memory
         self._small = ThreadPoolExecutor(4, "hpcai small")
 
@@ -222,7 +225,8 @@ class Routes:
 
         Raises: HttpError, before the first chunk.
         """
-        begun, with_usage = False, body.stream_options is not None and body.stream_options.include_usage
+        begun = False
+        with_usage = body.stream_options is not None and body.stream_options.include_usage
         try:
             with self._cancel_on_disconnect(request, generation.ticket):
                 async for chunk in self._chunks(generation):
@@ -357,7 +361,8 @@ async def _handle_http_error(request: Request, error: Exception) -> Response:
 
 async def _handle_no_route(request: Request, error: Exception) -> Response:
     """Handle FastAPI's own errors: unknown paths and methods. The header Allow lists a path's methods."""
-    status, path = getattr(error, "status_code", 404), request.url.path
+    status = getattr(error, "status_code", 404)
+    path = request.url.path
     methods = (getattr(error, "headers", None) or {}).get("Allow", "")
     allow = {"Allow": f"{methods}{', HEAD' if methods == 'GET' else ''}, OPTIONS"} if methods else {}
     if request.method == "OPTIONS" and allow:

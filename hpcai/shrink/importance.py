@@ -67,7 +67,8 @@ def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[UnitGro
 
     Source: Molchanov et al., arXiv:1906.10771.
     """
-    model, caches = network.model, models.caches(network.model)
+    model = network.model
+    caches = models.caches(network.model)
     grads = np.zeros(model.layout.size, network.dtype)
     y = models.forward(model, network.params, caches, x)
     dy = np.empty_like(y)
@@ -86,7 +87,9 @@ def _activation(network: Restored, x: Array, target: Array, groups: Sequence[Uni
 
     Source: An et al., arXiv:2312.11983.
     """
-    model, caches, scores = network.model, models.caches(network.model), [np.zeros(group.size) for group in groups]
+    model = network.model
+    caches = models.caches(network.model)
+    scores = [np.zeros(group.size) for group in groups]
     readers = {group.reader: i for i, group in enumerate(groups)}
     for i, layer in enumerate(model.layers):
         if layer.name in readers:

@@ -78,7 +78,9 @@ def _speedup(weight: Array) -> float:
     """Return how many times as fast the sparse kernel multiplies one row."""
     if min(weight.shape) < 8:
         return 0.0
-    x, out, sparse = np.ones((1, len(weight)), np.float32), np.empty((1, weight.shape[1]), np.float32), sparse_multiply(weight)
+    x = np.ones((1, len(weight)), np.float32)
+    out = np.empty((1, weight.shape[1]), np.float32)
+    sparse = sparse_multiply(weight)
     best = [np.inf, np.inf]
     for _ in range(TRIES):
         for i, run in enumerate((lambda: ops.matmul_into(out, x, weight), lambda: sparse(x, None))):

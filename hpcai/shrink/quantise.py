@@ -38,11 +38,14 @@ def quantized(model: Shrunken, form: str, setting: ShrinkContext) -> Shrunken:
     _, group = quantised.form_and_group(trained if trained.startswith(form) else form)
     group = (setting.options["group"] or group) if form == "int4" else 0
     as_trained = quantised.form_and_group(trained) == (form, group)
-    forms, matrices, arrays = quantised.forms(network.model, form, group), quantised.matrices(network.model), dict(model.arrays)
+    forms = quantised.forms(network.model, form, group)
+    matrices = quantised.matrices(network.model)
+    arrays = dict(model.arrays)
     if form == "int8":
         inputs, description = _inputs(network, matrices, model, setting)
     else:
-        inputs, description = {}, f"a scale for {group} inputs{', as trained' * as_trained}"
+        inputs = {}
+        description = f"a scale for {group} inputs{', as trained' * as_trained}"
     for name, spec in forms.items():
         rows = model.arrays[name].reshape(models.parameters(network.model)[name].shape)
         levels, arrays[f"{name}.scale"] = quantised.rounded(rows, *spec, narrows=not as_trained)
@@ -88,11 +91,13 @@ def _rounding(name: str, counts: Array, method: str) -> Array:
     if not len(values) or not np.isfinite(values).all():
         raise NonFiniteError(f"{name} multiplies NaN or infinity on samples of --data, so it is not quantized")
     order = np.argsort(values)
-    values, counts = values[order].astype(np.float64), counts[order]
+    values = values[order].astype(np.float64)
+    counts = counts[order]
     low, high = values[0], values[-1] * (1 + 2**-7)  # the first bits are rounded towards 0
     if method == "percentile":
         upto = counts.cumsum() / counts.sum()
-        low, high = values[np.searchsorted(upto, CUT)], values[np.searchsorted(upto, 1 - CUT)]
+        low = values[np.searchsorted(upto, CUT)]
+        high = values[np.searchsorted(upto, 1 - CUT)]
     if method == "mse":
         errors = [
             counts @ (values - _round_trip(values, *scale_and_zero(low * fraction, high * fraction))) ** 2

@@ -34,7 +34,9 @@ class InputMoments:
     """Accumulates the mean, (n,), and the covariance, (n, n), of a layer's inputs."""
 
     def __init__(self) -> None:
-        self.count, self.sums, self.products = 0, np.zeros(()), np.zeros(())
+        self.count = 0
+        self.sums = np.zeros(())
+        self.products = np.zeros(())
 
     def add(self, x: Array) -> None:
         """Add rows of inputs."""
@@ -57,14 +59,17 @@ def refitted(model: Shrunken, groups: Sequence[UnitGroup], kept: Sequence[Array]
     result does not depend on the number of ranks. Raises: UsageError, DataError, NonFiniteError. Source: He et al.,
     arXiv:1707.06168.
     """
-    comm, network, arrays = setting.comm, restored(model, setting), dict(model.arrays)
+    comm = setting.comm
+    network = restored(model, setting)
+    arrays = dict(model.arrays)
     fitting = [i for i, group in enumerate(groups) if len(arrays[group.outgoing.name]) <= MAX_INPUTS]
     local = fitting[comm.rank :: comm.size]
 
     def work() -> None:
         moments = _moments(network, [groups[i].reader for i in local], setting._replace(comm=threads.alone()))
         for i in local:
-            weight, bias = groups[i].outgoing.name, f"{groups[i].reader}.bias"
+            weight = groups[i].outgoing.name
+            bias = f"{groups[i].reader}.bias"
             remaining = _rows(groups[i], kept[i], arrays[weight])
             statistics = moments[groups[i].reader].mean_and_covariance()
             arrays[weight], arrays[bias] = refit(arrays[weight], arrays[bias], remaining, *statistics)
@@ -101,7 +106,8 @@ def refit(weight: Array, bias: Array, remaining: Array, mean: Array, covariance:
     """
     if not np.isfinite(covariance).all():
         raise NonFiniteError("the model computes NaN or infinity on samples of --data, so units are not removed")
-    before, after = weight.astype(np.float64), np.zeros(weight.shape)
+    before = weight.astype(np.float64)
+    after = np.zeros(weight.shape)
     removed = np.setdiff1d(np.arange(len(weight)), remaining)
     target = covariance[:, removed] @ before[removed]
     inner = covariance + np.eye(len(mean)) * (RIDGE * covariance.trace() / len(mean) or 1)

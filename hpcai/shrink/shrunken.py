@@ -84,7 +84,8 @@ def samples(model: Restored, setting: ShrinkContext, limit: int, batch_size: int
     if not setting.data:
         raise UsageError("this method measures the model on samples; give --data, as in training")
     source = open_on_all(setting.comm, setting.data, model, RowSelection("train", True, setting.folder))
-    number, remaining = 0, limit
+    number = 0
+    remaining = limit
     for read in source.parts():
         part = read()
         for begin in range(0, min(part.rows, remaining), batch_size):

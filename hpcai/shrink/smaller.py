@@ -73,7 +73,8 @@ def smaller(
     Raises: CheckpointError, DataError, UsageError, NonFiniteError, OSError; the same error on all ranks.
     Cost:   a rank holds the whole model, plus the method's working memory.
     """
-    comm, output = job.default(comm), os.path.expanduser(output)
+    comm = job.default(comm)
+    output = os.path.expanduser(output)
     steps, values = comm.on_root(lambda: _checked(methods, options, Path(output)))
     unfinished = Path(comm.on_root(lambda: str(Path(output).with_name(f".{Path(output).name}-{os.getpid()}"))))
     setting = ShrinkContext(comm, data, data_dir, values, unfinished / "work")

@@ -122,7 +122,8 @@ def sizes_of(identity: dict[str, Any]) -> dict[str, Any]:
 
 def _options(identity: dict[str, Any]) -> dict[str, Any]:
     """Return the options that you need to train the shrunken model further."""
-    name, sizes = identity["model"], sizes_of(identity)
+    name = identity["model"]
+    sizes = sizes_of(identity)
     if name == "mlp":  # the default model
         return sizes
     return (

@@ -71,7 +71,8 @@ def _size_options(spec: ModelSpec) -> Iterator[tuple[str, int | None]]:
 
 def _of_layers(shapes: Mapping[str, tuple[int, ...]], kinds: Iterable[tuple[str, int | None]]) -> list[UnitGroup]:
     """Return the columns of each matrix but the last. The next matrix's rows read them, after a convolution once per pixel."""
-    names, groups = [key.removesuffix(".weight") for key in shapes if key.endswith(".weight")], []
+    names = [key.removesuffix(".weight") for key in shapes if key.endswith(".weight")]
+    groups = []
     for (name, reader), kind in zip(pairwise(names), kinds, strict=True):
         incoming = (UnitAxis(f"{name}.weight", 1), UnitAxis(f"{name}.bias", 1))
         outgoing = UnitAxis(f"{reader}.weight", shapes[f"{reader}.weight"][1])

@@ -63,7 +63,8 @@ class EpochOrders:
 
     def __init__(self, comm: Communicator, samples: int, draw: Callable[[int], Array]):
         """Collective. draw(epoch): returns an order, (samples,) i64."""
-        self.comm, self._draw = comm, draw
+        self.comm = comm
+        self._draw = draw
         self.drawn = [order for part in shared_arrays(comm, (2 if comm.size == 1 else 1, samples), np.int64) for order in part]
         self.known = [-1] * len(self.drawn)
 
@@ -123,7 +124,8 @@ def hogwild() -> Strategy:
     """Return a strategy with a single copy of the parameters. Its `init` raises UsageError if ranks share no memory."""
 
     def init(inner: State, setup: Setup) -> Hogwild:
-        comm, buffers = setup.mesh.dp, inner.buffers
+        comm = setup.mesh.dp
+        buffers = inner.buffers
         if comm.size > 1:
             buffers.params = buffers.stored = _parts(comm, buffers.params)[0]
             buffers.weights = models.per_layer(setup.model, buffers.params)
@@ -150,7 +152,8 @@ def _run(state: Hogwild, trainer: Trainer) -> bool:
     """Make the steps up to the next sync point. Raises: NonFiniteError, on all ranks alike."""
     assert trainer.dataset.samples is not None
     samples: SparseRows = trainer.dataset.samples[0]
-    steps, batch = trainer.next_steps(), trainer.batch_size
+    steps = trainer.next_steps()
+    batch = trainer.batch_size
     per_epoch = sharding.steps_per_epoch(trainer.dataset.train_samples, batch)
     epoch, first = divmod(steps.start, per_epoch)
     orders = state.orders_of(len(samples), lambda epoch: samples.index[sharding.order(len(samples), trainer.seed, epoch)])
@@ -177,14 +180,16 @@ def learn(
     """
     comm = state.inner.setup.mesh.dp
     (params,) = (layer for layer in state.buffers.weights if layer)
-    frequent, (cells, starts, labels) = samples.frequent, samples.matrix
+    frequent = samples.frequent
+    (cells, starts, labels) = samples.matrix
     if comm.rank == 0:
         state.taken[0] = 0
         state.copy_to_shared(frequent.features)
     comm.barrier()
     if side_job is not None:
         side_job()
-    losses, tables = np.zeros(len(ends)), (params["weight"], state.shared, frequent.curvature.astype(state.shared.dtype))
+    losses = np.zeros(len(ends))
+    tables = (params["weight"], state.shared, frequent.curvature.astype(state.shared.dtype))
     work = rows, ends, rates, losses, state.taken
     chunk = max(MIN_CHUNK, min(MAX_CHUNK, MAX_CLAIMED // comm.size, len(rows) // (CHUNKS_PER_RANK * comm.size)))
     ops.sparse_steps_into(*tables, cells, starts, frequent.heads, labels, *work, comm.size, chunk, params.get("factors"))

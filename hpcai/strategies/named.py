@@ -85,7 +85,8 @@ def _diloco(
 def _gossip(inputs: StrategyInputs, argument: str, global_every: int, gossip_rate: float | None) -> Strategy:
     from hpcai.strategies.decentralised import gossip
 
-    compress, seed = inputs.compression.compress, inputs.compression.seed
+    compress = inputs.compression.compress
+    seed = inputs.compression.seed
     codec = codec_by_name(compress, seed=seed)
     if codec is None:
         return gossip.gossip(inputs.replicas(), TOPOLOGIES[argument], seed, global_every)

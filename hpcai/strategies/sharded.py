@@ -79,7 +79,10 @@ def _owned(setup: Setup, rank: int) -> list[Piece]:
 
 
 def _init(setup: Setup, stage: int, left_out: Sequence[slice], owned_at: Callable[[Setup, int], list[Piece]]) -> Sharded:
-    model, dp, mixed, xp = setup.model, setup.mesh.dp, setup.storage != setup.dtype, namespace(setup.initial)
+    model = setup.model
+    dp = setup.mesh.dp
+    mixed = setup.storage != setup.dtype
+    xp = namespace(setup.initial)
     whole = slice(0, model.layout.size)
 
     def owned_by(rank: int) -> list[Piece]:
@@ -130,7 +133,8 @@ def _counted_slices(segments: list[tuple[slice, slice]], left_out: Sequence[slic
     """Return the parts of runs that are not left out. segments: for each run its slice of the flat layout, and the run."""
     runs = []
     for flat, run in segments:
-        start, shift = flat.start, run.start - flat.start
+        start = flat.start
+        shift = run.start - flat.start
         for hole in sorted(left_out, key=lambda hole: hole.start):
             if hole.start < flat.stop and hole.stop > start:
                 runs.append(slice(start + shift, max(start, hole.start) + shift))
@@ -192,10 +196,12 @@ def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
     on_device = totals.on_device
     if on_device is None and not math.isfinite(totals.grad_norm):
         raise non_finite_gradient(state, step)
-    buffers, scale = state.buffers, update_scale(state, totals)
+    buffers = state.buffers
+    scale = update_scale(state, totals)
     for segment in state.updated:
         own = {name: array[segment.state] for name, array in buffers.optimizer.items()}
-        params, grads = buffers.params[segment.params], buffers.grads[segment.grads]
+        params = buffers.params[segment.params]
+        grads = buffers.grads[segment.grads]
         if on_device is not None and on_device.rounded is not None:
             state.optimizer.update(params, grads, own, step, lr, on_device._replace(rounded=on_device.rounded[segment.flat]))
         else:

@@ -55,7 +55,9 @@ def run_to_sync_point(
         began = perf_counter()
         with trainer.timed():
             sums, waited_s, failure = work()
-        step_s, comm_s, votes = (perf_counter() - began) / len(steps), waited_s / len(steps), trainer.votes.copy()
+        step_s = (perf_counter() - began) / len(steps)
+        comm_s = waited_s / len(steps)
+        votes = trainer.votes.copy()
         reports = [
             StepReport(loss, 0 if trainer.mesh.dp.rank else _targets(trainer, step), norm, step_s, comm_s, votes)
             for step, (loss, norm) in zip(steps, sums.tolist(), strict=True)
@@ -66,7 +68,8 @@ def run_to_sync_point(
 
 def _targets(trainer: Trainer, step: int) -> int:
     """Return the number of targets in a step's global batch. Only the first rank reports them, since reports are summed."""
-    samples, size = trainer.dataset.train_samples, trainer.batch_size
+    samples = trainer.dataset.train_samples
+    size = trainer.batch_size
     return min(size, samples - step % sharding.steps_per_epoch(samples, size) * size) * trainer.dataset.targets_a_sample
 
 

@@ -284,7 +284,8 @@ def _site(requested: Path | None) -> str:
     """
     if requested is not None and not requested.is_file():
         raise UsageError(f"--site {str(requested)!r} is not a file")
-    checkout, installed = Path(PACKAGE_DIR).parent, Path(sysconfig.get_path("data"), "share", "hpcai")
+    checkout = Path(PACKAGE_DIR).parent
+    installed = Path(sysconfig.get_path("data"), "share", "hpcai")
     candidates = [folder / "slurm" / "site.sh" for folder in (Path(), checkout, installed)]
     site = requested or next((path for path in candidates if path.is_file()), candidates[0])
     return str(site.absolute())

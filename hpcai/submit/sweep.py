@@ -102,7 +102,8 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
             raise UsageError(
                 f"--{name.replace('_', '-')} {getattr(base, name)} is one file for all runs of --sweep; leave it out"
             )
-    tasks, folders = [], set()
+    tasks = []
+    folders = set()
     for pairs in _combinations(varied):
         subfolder = _folder(Path(str(base.run_dir)), pairs)
         if subfolder in folders:

@@ -140,7 +140,8 @@ def check(time: str, lead_s: int, timing: StepTime | None, total_steps: int | No
 
     Raises: UsageError if the walltime is too short for FEW_STEPS steps.
     """
-    usable, step_s = seconds(time) - lead_s, timing.step_s if timing else 0.0
+    usable = seconds(time) - lead_s
+    step_s = timing.step_s if timing else 0.0
     if usable <= FEW_STEPS * step_s:
         detail = f" and {FEW_STEPS} steps of {step_s:.3g} s (measured in {timing.folder})" if timing else ""
         raise UsageError(f"--time {time} is too short for the signal {lead_s} s before its end{detail}; ask for more time")
@@ -150,6 +151,7 @@ def check(time: str, lead_s: int, timing: StepTime | None, total_steps: int | No
     if total_steps is None:
         return step_time
     left = max(0, total_steps - (timing.steps if resumes else 0))
-    total_s, allocations = left * step_s, max(1, ceil(left * step_s / usable))
+    total_s = left * step_s
+    allocations = max(1, ceil(left * step_s / usable))
     fits = "fits" if allocations == 1 else f"takes about {allocations} allocations of {time}, requeued by itself"
     return f"{counted(left, 'step')} of {step_time} take{'s' * (left == 1)} {slurm_time(total_s)} and start-up: it {fits}"

@@ -60,7 +60,9 @@ class _Replacement:
 
     def __init__(self) -> None:
         self.names: set[str] = set()
-        self.carrier, self.pid, self.announces = "hpcai", os.getpid(), False
+        self.carrier = "hpcai"
+        self.pid = os.getpid()
+        self.announces = False
         self.has_group = False
         self.has_mpi_order = True
         self.printed: set[str] = set()
@@ -91,7 +93,8 @@ def replace_all(carrier: str, nccl_too: bool = False) -> None:
     """Let this backend, "hpcai" or "gloo", carry all groups for CPU tensors, whichever backend the program asks for."""
     _replacement.names = {"gloo", "mpi"} if has_gpu() else {"gloo", "mpi", UNNAMED}
     _replacement.names |= {"nccl"} if nccl_too else set()
-    _replacement.carrier, _replacement.announces = carrier, True
+    _replacement.carrier = carrier
+    _replacement.announces = True
     start.ignoring_master_addr.add(os.getpid())
     distributed_c10d._MPI_AVAILABLE = carrier == "hpcai"
     dist.Backend.default_device_backend_map["cpu"] = "gloo"

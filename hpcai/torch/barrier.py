@@ -54,7 +54,8 @@ def _verdict(store: Any, turn: int, limit_s: float) -> str:
 
 def _absent(store: Any, size: int, turn: int, limit_s: float, wait_all_ranks: bool) -> list[int]:
     """Return the ranks that did not arrive within the limit; only the first of them unless `wait_all_ranks`."""
-    end, absent = time.monotonic() + limit_s, []
+    end = time.monotonic() + limit_s
+    absent = []
     for rank in range(1, size):
         if not _wait_for(store, f"barrier/{turn}/{rank}", end):
             absent.append(rank)

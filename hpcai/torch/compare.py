@@ -27,7 +27,8 @@ WIDTHS, BATCH = (784, 1024, 1024, 10), 32
 ROW_S, BLOCK_S = 5.0, 0.1
 """The time after which a row begins no more blocks, and the intended time of a block."""
 
-LEAST_BLOCKS, MOST_CALLS = 3, 1000
+LEAST_BLOCKS = 3
+MOST_CALLS = 1000
 
 Call = Callable[[], Any]
 
@@ -81,7 +82,8 @@ def _step(group: Any, views: bool = False) -> Call:
         hook(model)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     torch.manual_seed(1 + dist.get_rank())
-    x, y = torch.randn(BATCH, WIDTHS[0]), torch.randint(WIDTHS[-1], (BATCH,))
+    x = torch.randn(BATCH, WIDTHS[0])
+    y = torch.randint(WIDTHS[-1], (BATCH,))
 
     def step() -> torch.Tensor:
         optimizer.zero_grad()

@@ -45,8 +45,10 @@ class ParameterReducers:
         """enter: returns the communicator for a call. names: the parameters' names; more may be added later. smallest: parameters
         with fewer elements are not compressed.
         """
-        self._enter, self._names = enter, names
-        self._make, self._smallest = make, smallest
+        self._enter = enter
+        self._names = names
+        self._make = make
+        self._smallest = smallest
         self._reducers: dict[str, tuple[Reducer, Any]] = {}
         self._loaded: dict[str, list[Any]] = {}
 
@@ -54,7 +56,9 @@ class ParameterReducers:
         """Replace the concatenated f32 gradients in `x` by their means. Large gradients are compressed one by one; each run of
         small gradients between them is reduced by one all-reduce.
         """
-        comm, begin, offset = self._enter(), 0, 0
+        comm = self._enter()
+        begin = 0
+        offset = 0
         _take_over_levels(comm)
         for parameter in parameters:
             end = offset + parameter.numel()
@@ -112,7 +116,8 @@ class ParameterReducers:
         """
         if unknown := sorted(set(saved) - set(self._names.values())):
             raise CheckpointError(f"the saved residuals belong to {unknown[0]!r}, which the model does not have")
-        self._loaded, self._reducers = dict(saved), {}
+        self._loaded = dict(saved)
+        self._reducers = {}
 
 
 def _with_leaves(tree: Any, kind: type, convert: Callable[[Any], Any]) -> Any:
@@ -168,7 +173,8 @@ def to_state_dict(state: Any, trim: bool = False) -> Any:
 def _trimmed(residual: Array) -> dict[str, Any]:
     """Return a flat array as its size, and the start and the values of the part between the zeros at its ends."""
     nonzero = residual.view(np.uint32) != 0
-    start, stop = 0, 0
+    start = 0
+    stop = 0
     if nonzero.any():
         start = int(nonzero.argmax())
         stop = residual.size - int(nonzero[::-1].argmax())

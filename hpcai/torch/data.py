@@ -42,7 +42,9 @@ class _GroupRanks(LoaderRanks):
     """The ranks of a process group that takes tensors on the CPU. Collective."""
 
     def __init__(self, group: Any):
-        self._group, self.rank, self.size = group, dist.get_rank(group), dist.get_world_size(group)
+        self._group = group
+        self.rank = dist.get_rank(group)
+        self.size = dist.get_world_size(group)
         self._root = 0 if group is None else dist.get_global_rank(group, 0)
         hosts = self.gather_object((socket.gethostname(), boot_id()))
         self.layout = self.broadcast_object(NodeLayout(hosts or [0]))
@@ -181,10 +183,8 @@ class _Shares:
         return totals
 
     def __iter__(self) -> Iterator[list[int]]:
-        permuted, totals = (
-            order.permutation(self.samples, self.seed, self.epoch if self.window else None),
-            self.totals(self.position),
-        )
+        permuted = order.permutation(self.samples, self.seed, self.epoch if self.window else None)
+        totals = self.totals(self.position)
         is_whole = isinstance(self.indices, range) and self.indices == range(self.samples)
         firsts = self.position + np.cumsum(totals) - totals
         for begin in range(0, len(totals), PERMUTED_AT_ONCE):
@@ -215,7 +215,8 @@ class _Shares:
         require(epoch=(state["epoch"], integer(0, order.MAX_EPOCH)), position=(state["position"], integer(0, self.samples)))
         require(seed=(state["seed"], integer(0, MAX_SEED)))
         self.seed, self.window, self.moves = int(state["seed"]), state["window"], self.moves + 1
-        self.epoch, self.position = int(state["epoch"]), int(state["position"])
+        self.epoch = int(state["epoch"])
+        self.position = int(state["position"])
 
 
 class StatefulDataLoader(torch_data.DataLoader):
@@ -305,8 +306,10 @@ class StatefulDataLoader(torch_data.DataLoader):
             shares.set_epoch(epoch)
         if shares.position and not self._resumes:
             shares.epoch, shares.position = shares.epoch + (not self._is_divided), 0  # PyTorch shuffles anew without a sampler
-        self._resumes, shares.moves = False, shares.moves + 1
-        moves, totals = shares.moves, shares.totals(shares.position).tolist()
+        self._resumes = False
+        shares.moves = shares.moves + 1
+        moves = shares.moves
+        totals = shares.totals(shares.position).tolist()
         if totals and totals[0] < shares.size and self.collate_fn is not torch_data.default_collate:
             raise UsageError(f"expected a sample for each rank to collate, got {totals[0]}; give drop_last=True")
         end = shares.position + sum(totals)
@@ -314,7 +317,8 @@ class StatefulDataLoader(torch_data.DataLoader):
             for batch, total in zip(super().__iter__(), totals, strict=True):
                 if shares.moves != moves:
                     raise UsageError("expected one loop at a time, but another loop or a state has moved the position")
-                shares.position, shares.last_batch = shares.position + total, total
+                shares.position = shares.position + total
+                shares.last_batch = total
                 yield batch if total * shares.rank // shares.size < total * (shares.rank + 1) // shares.size else _emptied(batch)
         finally:
             if shares.moves == moves and shares.position == end:

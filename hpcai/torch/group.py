@@ -191,7 +191,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def __init__(self, comm: Communicator, store: Any, owns: bool, messages: GroupMessages | None = None):
         """owns: whether the communicator is freed with the group. messages: if they do not use the communicator."""
         super().__init__(comm.rank, comm.size, store)
-        self.comm, self._owns = comm, owns
+        self.comm = comm
+        self._owns = owns
         self._message_comm = messages.comm if messages else comm
         self._mail = messages.mail if messages else PointToPoint(comm.transport, self.enter)
         self.uses_thread = background.should_overlap(comm)
@@ -446,7 +447,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def _gather(self, joined: torch.Tensor, x: torch.Tensor) -> None:
         """Gather into a viewable tensor that has a part for each rank."""
         source = x if is_viewable(x) else contiguous(x)
-        everything, own = array(joined), array(source)
+        everything = array(joined)
+        own = array(source)
         if source.data_ptr() != joined.data_ptr() + self.comm.rank * own.nbytes:  # fully_shard gathers in place
             everything[self.comm.rank * own.size : (self.comm.rank + 1) * own.size] = own
         self.enter().allgather(everything)

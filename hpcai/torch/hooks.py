@@ -68,7 +68,9 @@ class Hook:
     def __init__(self, group: ProcessGroupHpcai, compressed: ParameterReducers, plain: bool, ddp_reducer: Any = None):
         """plain: whether compression is off. ddp_reducer: the model's, which knows how many ranks have data under `join`."""
         self._ddp_reducer = None if ddp_reducer is None else weakref.ref(ddp_reducer)  # it owns this hook
-        self._group, self._compressed, self._plain = group, compressed, plain
+        self._group = group
+        self._compressed = compressed
+        self._plain = plain
         self._buckets = BucketMover()
         self._waiting: list[tuple[torch.futures.Future[torch.Tensor], torch.Tensor, list[torch.Tensor]]] = []
 
@@ -82,7 +84,8 @@ class Hook:
             return self._start(bucket)
 
     def _start(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:
-        x, parameters = bucket.buffer(), bucket.parameters()
+        x = bucket.buffer()
+        parameters = bucket.parameters()
         self._buckets.move(self._group, x, bucket.is_last())
         if self._group.uses_thread:
             divisor = self._divisor()
@@ -96,7 +99,8 @@ class Hook:
         return future
 
     def _reduce_waiting(self) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         divisor = self._divisor()
         for future, x, parameters in waiting:
             self._reduce(x, parameters, divisor)

@@ -91,7 +91,8 @@ def on_flat_arrays(module: torch.nn.Module) -> tuple[arena.Layout, Array, list[s
         view[...] = p.detach().cpu().float().numpy()
 
     def bind(flat: Array, flat_grads: Array | None) -> tuple[Callable[[Array], Array], Callable[[Array], None]]:
-        clone, outputs = copy.deepcopy(module).cpu().float().eval(), list[torch.Tensor]()
+        clone = copy.deepcopy(module).cpu().float().eval()
+        outputs = list[torch.Tensor]()
         tensors = list(_trained(clone).values())
         for p, view in zip(tensors, arena.views(flat, layout).values(), strict=True):
             p.data = torch.from_numpy(view)

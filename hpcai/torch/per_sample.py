@@ -56,12 +56,15 @@ class _Recorder(TorchFunctionMode):
 
     def __init__(self, weights: Tensors, offsets: list[torch.Tensor] | None):
         super().__init__()
-        self.names, self.offsets = {id(weight): name for name, weight in weights.items() if weight.ndim == 2}, offsets
-        self.inputs, self.uses = list[torch.Tensor](), list[_Use]()
+        self.names = {id(weight): name for name, weight in weights.items() if weight.ndim == 2}
+        self.offsets = offsets
+        self.inputs = list[torch.Tensor]()
+        self.uses = list[_Use]()
         self.saw_derivative = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        padding, kwargs = None, kwargs or {}
+        padding = None
+        kwargs = kwargs or {}
         if getattr(func, "__name__", "") in _DERIVATIVES:
             self.saw_derivative = True
         if func is functional.embedding:
@@ -83,7 +86,9 @@ class _Clipper:
     """The functions of `ExternalClipping` for one module and its loss."""
 
     def __init__(self, module: torch.nn.Module, loss: Callable[..., torch.Tensor], reduction: str):
-        self.module, self.loss, self.reduction = module, loss, reduction
+        self.module = module
+        self.loss = loss
+        self.reduction = reduction
         self.uses: list[_Use] | None = None
 
     def require(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
@@ -97,7 +102,8 @@ class _Clipper:
         for name, parameter in self._trained().items():
             if parameter._backward_hooks:
                 raise UsageError(f"--private: {name} has a hook on its gradient, which would not run; remove it")
-        running, hooks = ["the loss"], []
+        running = ["the loss"]
+        hooks = []
         for name, child in self.module.named_modules():
             label = f"{name or 'the module'} ({type(child).__name__})"
             hooks.append(child.register_forward_pre_hook(lambda *_, label=label: running.append(label)))

@@ -198,7 +198,8 @@ def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
 
     symmetric: whether gradients become views of the buckets. Returns: a function that tells whether any model got the hook.
     """
-    construct, register = DistributedDataParallel.__init__, DistributedDataParallel.register_comm_hook
+    construct = DistributedDataParallel.__init__
+    register = DistributedDataParallel.register_comm_hook
     signature = inspect.signature(construct)
     hooked: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
     count = 0
@@ -223,5 +224,6 @@ def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
             raise error
         register(model, *args, **kwargs)
 
-    DistributedDataParallel.__init__, DistributedDataParallel.register_comm_hook = constructed, registered
+    DistributedDataParallel.__init__ = constructed
+    DistributedDataParallel.register_comm_hook = registered
     return lambda: count > 0

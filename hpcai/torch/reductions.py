@@ -58,7 +58,8 @@ def reduce_sparse(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     """Sum sparse tensors, whose indices differ between ranks: gather all of them, and add them in rank order."""
     if kernel_op(x, op) != "sum":
         raise UsageError(f"sparse tensors of floats and integers can be summed; got {op.op.name} of {x.dtype}")
-    local, total = x.coalesce(), torch.zeros_like(x)
+    local = x.coalesce()
+    total = torch.zeros_like(x)
     for indices, values in comm.allgather_object((local.indices(), local.values())):
         total = total + torch.sparse_coo_tensor(indices, values, x.shape, check_invariants=True)
     x.copy_(total.coalesce())

@@ -273,7 +273,9 @@ def _allow_connections(ranks: int) -> None:
 def _store(world: Communicator, timeout: timedelta) -> Any:
     """Return a store that rank 0 serves. If all ranks are on one host, it listens only on loopback."""
     world.on_root(lambda: _allow_connections(world.size))
-    address, endpoint, server = own_address(world), ("", 0), None
+    address = own_address(world)
+    endpoint = ("", 0)
+    server = None
     if world.rank == 0:
         listener = socket.create_server((address, 0), backlog=max(world.size, socket.SOMAXCONN))
         endpoint = listener.getsockname()[:2]

@@ -22,11 +22,13 @@ class BucketMover:
     """
 
     def __init__(self) -> None:
-        self._steps, self._full = 0, False
+        self._steps = 0
+        self._full = False
 
     def move(self, group: ProcessGroupHpcai, x: torch.Tensor, is_last: bool) -> None:
         """Move the memory of a bucket. Collective in the second step, even on a rank without data, which contributes zeros."""
-        step, self._steps = self._steps, self._steps + is_last
+        step = self._steps
+        self._steps = self._steps + is_last
         if x.is_sparse or not CAN_MOVE:
             return
         storage = x.untyped_storage()

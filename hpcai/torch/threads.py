@@ -76,7 +76,8 @@ def plan(ranks: Sequence[RankCores]) -> ThreadPlan:
             f"the launcher binds a node's ranks to {_usable(narrow)} of its {narrow[0].node_cpus} processors. To use all, pass "
             "--bind-to none to mpirun, or --cpus-per-task to srun"
         )
-    least, most = min(threads.values()), max(threads.values())
+    least = min(threads.values())
+    most = max(threads.values())
     each = counted(most, "thread") if least == most else f"{least} to {most} threads"
     summary = f"{counted(len(ranks), 'rank')} on {counted(len(nodes), 'node')}, {each} a rank"
     return ThreadPlan([threads[rank] for rank in ranks], summary, warnings)
@@ -96,7 +97,8 @@ def _usable(neighbors: Sequence[RankCores]) -> int:
 
 def _node_cpus() -> int:
     """Return the logical processors that this node gives to the job. Some Slurm sites do not enforce --cpus-per-task."""
-    launched, per_task = launch(), os.environ.get("SLURM_CPUS_PER_TASK", "")
+    launched = launch()
+    per_task = os.environ.get("SLURM_CPUS_PER_TASK", "")
     if launched.name == "srun" and per_task.isdecimal():
         return max(1, min(host.node_cores(), int(per_task) * launched.local_size))
     return host.node_cores()

@@ -117,7 +117,8 @@ class Trained:
 
     def _locate(self, path: str) -> str:
         """Return the path of the checkpoint, which a later run in the same folder may have moved. Raises: CheckpointError."""
-        name, folder = Path(path).name, Path(path).parent
+        name = Path(path).name
+        folder = Path(path).parent
         moved = [*folder.glob(f"previous-*/{name}"), *folder.parent.glob(f"previous-*/{glob.escape(folder.name)}/{name}")]
         for candidate in (path, *map(str, moved)):
             if format.digest(candidate) == self.digest:
@@ -180,14 +181,16 @@ class Trained:
         Without an encoding, return class numbers, (n,), or for regression the scores, (n, outputs).
         x: see `scores`. Raises: UsageError for samples of another shape; DataError for other columns or another scale.
         """
-        rows, label = self._rows(x), (self.data.encoding or {}).get("label")
+        rows = self._rows(x)
+        label = (self.data.encoding or {}).get("label")
         return np.concatenate([decoded(y, self.data.classes, label) for y in self._scores(rows)])
 
     def _rows(self, samples: Any) -> Array:
         """Return rows in the shape that the first layer takes. Raises: UsageError if the model takes none."""
         if is_external(self.model) and not self.model.loss.counts:
             raise UsageError(f"model {self.model.name} has no predict(parameters, x), so it cannot predict")
-        dtype, encoding = np.float64 if self.options.dtype == "f64" else np.float32, self.data.encoding or {}
+        dtype = np.float64 if self.options.dtype == "f64" else np.float32
+        encoding = self.data.encoding or {}
         samples = as_frame(samples)
         if encoding.get("columns") and is_frame(samples):
             from hpcai.data.table.apply import frame_chunk  # here, since it imports Arrow

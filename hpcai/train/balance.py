@@ -35,7 +35,10 @@ class Balance:
 
     def __init__(self, rank: int, ranks: int, units: int, targets: int, replica_ranks: int = 1):
         """units, targets: of a full batch. replica_ranks: the number of ranks that have the samples of one data-parallel rank."""
-        self.rank, self.units, self.targets, self.replica_ranks = rank, units, targets, replica_ranks
+        self.rank = rank
+        self.units = units
+        self.targets = targets
+        self.replica_ranks = replica_ranks
         self.shares = equal_shares(units, ranks)
         self._measured: list[tuple[float, float]] = []
         self._means: list[float] = []
@@ -67,7 +70,8 @@ class Balance:
         if len(timings) != 2 * ranks or not all(timings[:ranks]) or self.units < ranks:
             return False
         jumps = any(max(mean, new) > JUMP * min(mean, new) for mean, new in zip(self._means[:ranks], timings, strict=False))
-        again, self._jumped = jumps and self._jumped, jumps
+        again = jumps and self._jumped
+        self._jumped = jumps
         if jumps and not again:
             return False
         self._updates = 1 if again else self._updates + 1
@@ -131,7 +135,8 @@ def optimal_shares(units: int, unit_s: Sequence[float], update_s: Sequence[float
     def done_by(end: float) -> list[int]:
         return [max(1, int((end - fixed) / seconds)) for seconds, fixed in zip(unit_s, update_s, strict=True)]
 
-    low, high = 0.0, max(update_s) + 2 * units * max(unit_s)
+    low = 0.0
+    high = max(update_s) + 2 * units * max(unit_s)
     for _ in range(40):
         middle = (low + high) / 2
         low, high = (middle, high) if sum(done_by(middle)) <= units else (low, middle)

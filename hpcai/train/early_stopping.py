@@ -57,8 +57,10 @@ def update_best(progress: Progress, record: Mapping[str, Any], settings: EarlySt
     if not name:
         return
     if progress.best is not None and progress.best["metric"] != name:
-        progress.best, progress.waited = None, 0
-    value, best = record.get(name), None if progress.best is None else progress.best["value"]
+        progress.best = None
+        progress.waited = 0
+    value = record.get(name)
+    best = None if progress.best is None else progress.best["value"]
     better = (
         value is not None and value == value and (best is None or (value > best if name in HIGHER_IS_BETTER else value < best))
     )

@@ -79,7 +79,8 @@ def _evaluate_and_checkpoint(training: Training) -> None:
     progress = training.progress
     stopping = training.early_stopping
     every = training.checkpointing.every_steps
-    epoch_ends, partial_record = progress.step % training.per_epoch == 0, None
+    epoch_ends = progress.step % training.per_epoch == 0
+    partial_record = None
     if epoch_ends and progress.samples:
         _require_equal_replicas(training)
         epoch_record = _epoch_record(training)
@@ -219,13 +220,15 @@ def _early_stopping_summary(training: Training) -> dict[str, Any]:
 
 def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     """Evaluate the model on the test samples, which are divided among data-parallel ranks. Collective."""
-    mesh, metrics = replica.mesh, MetricAccumulator(replica.whole, dataset.classes, dataset.context)
+    mesh = replica.mesh
+    metrics = MetricAccumulator(replica.whole, dataset.classes, dataset.context)
     tally = _predictor(replica).evaluate(_test_batches(replica, dataset), metrics)
     sums = np.array([tally.loss, tally.correct, *metrics.weight]) * (mesh.tp.rank == 0)
     mesh.world.allreduce(sums)
     targets: float = dataset.test_samples * dataset.targets_a_sample
     weight = float(sums[2]) if len(metrics.weight) else targets
-    errors, outputs = dict[str, float | None](), list[dict[str, float | None]]()
+    errors = dict[str, float | None]()
+    outputs = list[dict[str, float | None]]()
     if not dataset.classes and metrics.predicts:
         errors, outputs = regression_metrics([_merged_moments(mesh.world, tally.moments)], dataset.target_unit)
     targets = weight if dataset.is_packed else targets
@@ -249,7 +252,8 @@ def _merge(a: RegressionMoments | None, b: RegressionMoments | None) -> Regressi
 
 def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, Array]]:
     """Yield this replica's test samples in batches. All replicas get as many batches, some of them empty. Collective."""
-    mesh, xp = replica.mesh, namespace(replica.params)
+    mesh = replica.mesh
+    xp = namespace(replica.params)
     elements = max(math.prod(dataset.shape), dataset.outputs * dataset.targets_a_sample)
     size = max(1, min(BATCH_SIZE // dataset.targets_a_sample, MAX_ELEMENTS // elements))
     start = sharding.shard_start(dataset.test_samples, mesh.dp.rank, mesh.dp.size, shares=replica.shares)

@@ -43,7 +43,8 @@ def sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: float
     Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the seconds of communication;
     None if a gradient is not finite.
     """
-    comm, kept = replica.mesh.dp, find_state(replica.state, ReproducibleState)
+    comm = replica.mesh.dp
+    kept = find_state(replica.state, ReproducibleState)
     assert kept is not None
     first = sharding.shard_start(batch, comm.rank, comm.size, replica.grain, replica.shares)
     while True:
@@ -91,11 +92,13 @@ def _pass(
 
     A grain's gradients that reach the limit are not added; the step is then computed again, and only the magnitude counts.
     """
-    grads, xp = replica.buffers.grads, namespace(replica.buffers.grads)
+    grads = replica.buffers.grads
+    xp = namespace(replica.buffers.grads)
     sums = xp.zeros(grads.size, np.int64)
     if xp is not np:
         return sums, *_add_on_device(sums, grads, _grain_losses(replica, x, target, scale, moment), unit)
-    losses, largest = list[float](), 0.0
+    losses = list[float]()
+    largest = 0.0
     for loss in _grain_losses(replica, x, target, scale, moment):
         size = reproducible.largest_magnitude(grads)
         losses.append(float(loss))
@@ -113,7 +116,8 @@ def _add_on_device(sums: Array, grads: Array, grain_losses: Iterator[Any], unit:
     Gradients that reach the limit spoil the sums, which the caller then drops.
     """
     xp = namespace(sums)
-    losses, largest = [], xp.zeros(1, np.float64)
+    losses = []
+    largest = xp.zeros(1, np.float64)
     for loss in grain_losses:
         losses.append(loss)
         payload_launches.raise_to_largest_magnitude(largest, grads)

@@ -62,7 +62,8 @@ def decide(training: Training, replica: Replica, x: Array, target: Array, batch:
     if replica.guard.undoes and not training.failures.is_elastic:  # otherwise the loop saves it
         replica.undo.save(step, entries := replica.persistent())
         replica.guard.undoes = replica.untrained.exists or any(entry.early for entry in entries)
-    spike, fault = None, None
+    spike = None
+    fault = None
     if replica.guard.passed and not _is_scheduled(training, step + 1):
         try:
             with replica.untrained.watching():
@@ -84,7 +85,8 @@ def decide(training: Training, replica: Replica, x: Array, target: Array, batch:
         x, target, batch = batch_of(
             training.placed, training.batching, replica, step, training.sample_buffer
         )  # the shares have changed
-        spike, fault = None, None
+        spike = None
+        fault = None
     if spike is not None and math.isfinite(outcome.grad_norm) and not spike <= 2 * outcome.grad_norm:
         norms = f"the gradient's norm was {spike:.3g}, but {outcome.grad_norm:.3g} when the step was repeated"
         _report(training, SilentCorruption(f"silent corruption on an unknown rank: {norms}"), f"in step {step + 1:,}", "repeated")
@@ -140,7 +142,8 @@ def _accept(replica: Replica, totals: Totals) -> Totals:
 
 def _checked(training: Training, share: Batch) -> Totals | Fault:
     """Run a checked step up to the update. Return its totals, or the same fault on all ranks. Collective."""
-    replica, mesh = training.replica, training.replica.mesh
+    replica = training.replica
+    mesh = training.replica.mesh
     members = [rank for rank in range(mesh.dp.size) if rank not in replica.guard.dropped]
 
     def digest_at(shift: int) -> Hashable:
@@ -205,7 +208,8 @@ def _share_of(training: Training, own: Batch, part: int, replayer: int) -> Batch
     Samples of arrays come from this rank's copy, which checks the other rank's copy too. Loaders and users' objects may be slow
     or random, so their samples are sent.
     """
-    replica, dp = training.replica, training.replica.mesh.dp
+    replica = training.replica
+    dp = training.replica.mesh.dp
     if training.dataset.source().in_memory:
         most = -(-own.samples * max(replica.shares or [1]) // (sum(replica.shares) or dp.size))
         rows = sample_buffer(training.placed, most, replica)
@@ -221,7 +225,8 @@ def _share_of(training: Training, own: Batch, part: int, replayer: int) -> Batch
 
 def _replay(training: Training, share: Batch, part: int) -> Hashable:
     """Compute the loss and gradients of data-parallel rank `part`, without a sum over replicas, and return their digests."""
-    replica, step = training.replica, share.step
+    replica = training.replica
+    step = share.step
     first = sharding.shard_start(share.samples, part, replica.mesh.dp.size, shares=replica.shares)
     micros = steps.cut_micro_batches(share.x, share.target, first, replica.micro_batches)
     _, scale = steps.targets_and_scale(replica, share.target, share.samples, step)
@@ -235,7 +240,9 @@ def _verified_step(training: Training, share: Batch) -> tuple[Totals | NonFinite
 
     Returns: the totals or their error; the digests as of `_replay`; the fault in a payload or sum of this rank's group, if any.
     """
-    replica, digests, verified = training.replica, list[str](), verify.Verified(training.replica.mesh.dp)
+    replica = training.replica
+    digests = list[str]()
+    verified = verify.Verified(training.replica.mesh.dp)
 
     def filled(state: State, i: int) -> None:
         digests.append(verify.digest(replica.gradients.flat[replica.buckets[i]]))
@@ -283,7 +290,8 @@ def _untrained_fault(replica: Replica) -> Fault | None:
 
     No vote is needed, and none would do: the ranks of a node may share one copy.
     """
-    state, world = replica.untrained, replica.mesh.world
+    state = replica.untrained
+    world = replica.mesh.world
     if not state.exists and not state.constants and replica.base is None:
         return None
     damaged = state.damaged()
@@ -301,8 +309,10 @@ def _act(training: Training, fault: Fault, when: str) -> None:
 
     Raises: SilentCorruption otherwise; with --elastic RankFailed, since a dropped rank ends its process.
     """
-    replica, world = training.replica, training.replica.mesh.world
-    error, guard = verify.as_error(world, fault), replica.guard
+    replica = training.replica
+    world = training.replica.mesh.world
+    error = verify.as_error(world, fault)
+    guard = replica.guard
     ranks = {rank for rank in range(world.size) if world.transport.ranks[rank] in fault.ranks}
     remaining = sorted(set(range(world.size)) - ranks - guard.dropped)
     if _settings(training).action == "stop" or not fault.certain or ranks & guard.dropped or len(remaining) < 2:

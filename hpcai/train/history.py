@@ -62,7 +62,8 @@ class Progress:
     def close_epoch(self, record: dict[str, Any]) -> None:
         """Keep the record of the epoch that ended, and begin the next epoch."""
         self.history.append(record)
-        self.loss_sum, self.samples = 0.0, 0
+        self.loss_sum = 0.0
+        self.samples = 0
 
     def fields(self) -> dict[str, Any]:
         """Return the progress as JSON for a manifest, without parents. JSON has no NaN or infinity, so these become text."""

@@ -24,7 +24,8 @@ class _Transfer:
 
     def __init__(self, xp: Any, stream: Any, nbytes: int):
         self.nbytes = nbytes
-        self._xp, self._stream = xp, stream
+        self._xp = xp
+        self._stream = stream
         self._pinned = xp.cuda.alloc_pinned_memory(nbytes)
         with stream:  # memory from another stream's pool may still be in use there
             self._device = xp.cuda.alloc(nbytes)
@@ -42,7 +43,8 @@ class DeviceBatches:
 
     def __init__(self, xp: Any, take: Take, rows: Array, is_packed: bool = False):
         """rows: a buffer for this rank's samples, in the data's library. is_packed: whether they are packed windows."""
-        self._xp, self._take = xp, take
+        self._xp = xp
+        self._take = take
         self._is_packed = is_packed
         self._rows = [rows, rows if namespace(rows) is np else xp.empty_like(rows)]
         self._stream = xp.cuda.Stream(non_blocking=True)
@@ -66,7 +68,8 @@ class DeviceBatches:
         """Return the batch of a step, for work on the current stream. Step `step - 2` must have been settled."""
         if self._next is None or self._next.step != step:
             self.prefetch(step)
-        batch, self._next = self._next, None
+        batch = self._next
+        self._next = None
         assert batch is not None
         if self._transfers:
             self._uploaded.record(self._stream)

@@ -86,7 +86,9 @@ class QueuedSteps:
     def __init__(
         self, replica: Replica, progress: Progress, reporter: Reporter | None, *, own_model: bool, zero: int, prunes: bool
     ):
-        self._replica, self._progress, self._reporter = replica, progress, reporter
+        self._replica = replica
+        self._progress = progress
+        self._reporter = reporter
         self._xp = xp = namespace(replica.params)
         self._base = get_state(replica.state, sharded.Sharded)
         self._mixed = find_state(replica.state, Mixed)
@@ -151,7 +153,8 @@ class QueuedSteps:
 
     def settle_alone(self) -> None:
         """Report the pending step if it succeeded, before this rank ends with another error. Not collective."""
-        step, self._pending = self._pending, None
+        step = self._pending
+        self._pending = None
         if step is not None and self._replica.carrier.idle():
             with contextlib.suppress(Exception):  # the other error says more
                 report = self._read(step)
@@ -162,7 +165,8 @@ class QueuedSteps:
         """Wait for the pending step, check it, and return it with its report. The wait uses the transport, so the communicating
         thread must be idle.
         """
-        step, self._pending = self._pending, None
+        step = self._pending
+        self._pending = None
         if step is None:
             return None
         report = self._read(step)
@@ -207,7 +211,8 @@ class QueuedSteps:
 
     def _finish(self, step: _Pending, waiting: list[int]) -> None:
         """Queue all of a step that follows backward. It runs on the communicating thread, since MPI needs a host that waits."""
-        replica, events = self._replica, step.events
+        replica = self._replica
+        events = step.events
         step.votes[:] = replica.votes
         replica.role.group.allreduce(step.votes)
         for i in waiting:
@@ -229,7 +234,8 @@ class QueuedSteps:
 
     def _sum_squares(self) -> None:
         """Queue this rank's part of the sum of the gradient's squares. Of equal replicas only the first one counts."""
-        base, buffers = self._base, self._base.buffers
+        base = self._base
+        buffers = self._base.buffers
         if self._norm_narrows:
             update_launches.narrow_and_sum_squares_into(self._sums[SQUARES], buffers.grads, buffers.gradients.flat)
             return

@@ -46,7 +46,8 @@ def compute_and_update(
     """Run `train_step` up to and including the update. Collective."""
     started = perf_counter()
     totals = (decide or decide_step)(replica, x, target, batch, step)
-    replica.decided, replica.updated = (step, totals), False
+    replica.decided = (step, totals)
+    replica.updated = False
     update(replica, totals, step, lr)
     return StepReport(totals.loss_sum, totals.targets, totals.grad_norm, perf_counter() - started, totals.comm_s, totals.votes)
 
@@ -114,7 +115,8 @@ def _sum_into(replica: Replica, x: Array, target: Array, batch: int, scale: floa
     Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the seconds of communication
     after backward and of waiting for other shards before.
     """
-    mesh, buckets = replica.mesh, replica.buckets
+    mesh = replica.mesh
+    buckets = replica.buckets
     waiting = list(range(len(buckets)))
     extra_sums = replica.extra_sums(step)
     waited_before = mesh.dp.waited_s
@@ -165,7 +167,8 @@ def _own_weights(replica: Replica, target: Array) -> list[float]:
 
 def _reduce_rest(replica: Replica, waiting: list[int], extra_sums: list[float], weights: list[float]) -> list[float]:
     """Reduce the buckets that are still waiting, and return the sums [loss, extra sums..., weights...]. Collective."""
-    group, prefix = replica.role.group, replica.prefix
+    group = replica.role.group
+    prefix = replica.prefix
     if prefix is not None:
         step_sums.pack(prefix.array, replica.own_loss, extra_sums[: signals.COUNT], weights)
     for i in waiting:

@@ -192,13 +192,18 @@ class Training:
 
     def resized(self) -> None:
         """Drop the last evaluation, and allocate the buffer for this rank's samples, after the ranks have changed."""
-        self.evaluated, self.steps_until_sync, self.reserved_steps = None, 1, 0
+        self.evaluated = None
+        self.steps_until_sync = 1
+        self.reserved_steps = 0
         self.allocate()
 
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples of a batch."""
-        batch, grain, shares = min(self.batching.size, self.dataset.train_samples), self.replica.grain or 1, self.replica.shares
-        grains, (rank, parts) = -(-batch // grain), self.replica.role.portion
+        batch = min(self.batching.size, self.dataset.train_samples)
+        grain = self.replica.grain or 1
+        shares = self.replica.shares
+        grains = -(-batch // grain)
+        (rank, parts) = self.replica.role.portion
         most = -(-grains * shares[rank] // sum(shares)) if shares else -(-grains // parts)
         self.sample_buffer = sample_buffer(self.placed, min(batch, most * grain), self.replica)
 
@@ -231,11 +236,15 @@ class RunTrainer:
     """
 
     def __init__(self, training: Training, replica: Replica):
-        self._training, self._replica = training, replica
-        self.mesh, self.votes, self.dataset = replica.mesh, replica.votes, training.placed
+        self._training = training
+        self._replica = replica
+        self.mesh = replica.mesh
+        self.votes = replica.votes
+        self.dataset = training.placed
         self.batch_size = training.batching.size
         self.seed = training.batching.seed
-        self.step, self.total_steps = training.progress.step, training.total
+        self.step = training.progress.step
+        self.total_steps = training.total
 
     def next_steps(self) -> range:
         """Return the steps until an evaluation, a checkpoint or the end is due, or until about SYNC_INTERVAL_S have passed."""

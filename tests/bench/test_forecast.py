@@ -166,7 +166,9 @@ def test_overlap_follows_the_cores_of_the_job_and_accumulation_shortens_it(run):
         own = f"--nodes 2 --link-gbit 1 --compute-ms 6 --cores-per-rank {cores}"
         return run(own, f"--hidden 1024,1024,1024 --bucket-bytes 1000000 {flags}")["rows"][0]
 
-    one_core, spare_core, accumulated = row(1), row(64), row(64, "--micro-batches 4")
+    one_core = row(1)
+    spare_core = row(64)
+    accumulated = row(64, "--micro-batches 4")
     assert (one_core["overlap"], spare_core["overlap"]) == (False, True)
     hidden_s = [row["computing_s"] + row["communication_s"] - row["step_s"] for row in (one_core, spare_core, accumulated)]
     assert hidden_s[0] == pytest.approx(0, abs=1e-9)
@@ -190,7 +192,8 @@ def test_the_link_comes_from_the_flags_then_the_file_then_the_tuning(run, tmp_pa
 def test_memory_of_a_node_shrinks_with_zero_and_a_thousand_nodes_send_twice_the_gradient(run):
     own = "--nodes 1000 --ranks-per-node 16 --batch-per-rank 2 --compute-ms 1"
     result = run(own)
-    plain, sharded = result["rows"][0], run(own, "--zero 1")["rows"][0]
+    plain = result["rows"][0]
+    sharded = run(own, "--zero 1")["rows"][0]
     gradient_bytes = 4 * result["parameters"]
     assert (plain["batch"], plain["samples"]) == (32_000, 2)
     assert plain["link_bytes"] == pytest.approx(2 * gradient_bytes, rel=0.01)

@@ -69,7 +69,8 @@ def both(tmp_path_factory):
 
 def test_a_pruned_run_has_smaller_checkpoints_with_the_same_content(both):
     assert weights.stored_bytes(str(both / "run")) < 0.15 * weights.stored_bytes(str(both / "dense"))
-    actual, expected = final(both), final(both, "dense")
+    actual = final(both)
+    expected = final(both, "dense")
     assert actual.keys() == expected.keys()
     assert all(actual[name].tobytes() == expected[name].tobytes() for name in expected)
     assert 0.85 < (actual["params"] == 0).mean() < 0.95
@@ -78,7 +79,8 @@ def test_a_pruned_run_has_smaller_checkpoints_with_the_same_content(both):
 def test_the_file_is_one_of_safetensors(both):
     load = pytest.importorskip("safetensors.numpy").load_file
     (file,) = resume.newest(both / "run").glob("*.safetensors")
-    tensors, expected = load(file), final(both)["params"]
+    tensors = load(file)
+    expected = final(both)["params"]
     nonzero = np.unpackbits(tensors["params/0.bitmask"], count=expected.size, bitorder="little").astype(bool)
     np.testing.assert_array_equal(nonzero, expected != 0)
     np.testing.assert_array_equal(tensors["params/0.compressed"], expected[nonzero])

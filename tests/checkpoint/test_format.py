@@ -32,7 +32,8 @@ from tests.train.test_mesh import text  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-KILLS, SEED = int(os.environ.get("HPCAI_TORTURE", "25")), int(os.environ.get("HPCAI_TORTURE_SEED", "0"))
+KILLS = int(os.environ.get("HPCAI_TORTURE", "25"))
+SEED = int(os.environ.get("HPCAI_TORTURE_SEED", "0"))
 
 SMALL = ["--hidden", "16", "--checkpoint-steps", "3", "--compress", "int8", "--compress-smallest", "1"]
 
@@ -161,7 +162,8 @@ def test_long_arrays_are_cut_and_a_small_model_has_one_shard(tmp_path, monkeypat
 
 def random_layout(rng, shapes):
     """One process's share of arrays, as boxes of them."""
-    parts, at = [], 0
+    parts = []
+    at = 0
     for name in rng.permutation(list(shapes)):
         cuts = [sorted(rng.integers(0, n + 1, 2)) if rng.random() < 0.5 else (0, n) for n in shapes[name]]
         box = tuple((int(a), int(b)) for a, b in cuts)
@@ -176,7 +178,8 @@ def test_only_the_intersection_of_two_layouts_is_copied(seed):
     rng = np.random.default_rng(seed)
     shapes = {"a": (7, 5), "b": (3, 4, 2), "c": (11,), "d": (), "e": (1, 6)}
     whole = {name: np.asarray(rng.normal(size=shape)) for name, shape in shapes.items()}
-    theirs, mine = random_layout(rng, shapes), random_layout(rng, shapes)
+    theirs = random_layout(rng, shapes)
+    mine = random_layout(rng, shapes)
     source = np.full(theirs.size, np.nan)
     for part in theirs.parts:
         part.view(source, part.box)[...] = whole[part.name][tuple(slice(a, b) for a, b in part.box)]
@@ -194,7 +197,8 @@ def test_only_the_intersection_of_two_layouts_is_copied(seed):
             if other.name == part.name:
                 known[(*(slice(a, b) for a, b in other.box), ...)] = True
         at = tuple(slice(a, b) for a, b in part.box)
-        loaded, stored = part.view(into, part.box).reshape(-1), np.asarray(known[at]).reshape(-1)
+        loaded = part.view(into, part.box).reshape(-1)
+        stored = np.asarray(known[at]).reshape(-1)
         values = np.asarray(whole[part.name][at]).reshape(-1)
         expected = np.arange(part.start, part.stop)
         expected = (expected >= begin) & (expected < end)
@@ -227,12 +231,14 @@ def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, ca
         same.setattr(stages, "balanced_cut", lambda costs, count: spans)
         train(ranks, options(tmp_path, *flags, "--steps", "3", run="two"))
     if cut:  # going on, the measurement would cut otherwise
-        count, layers = len(spans), spans[-1].stop
+        count = len(spans)
+        layers = spans[-1].stop
         early = [*(slice(i, i + 1) for i in range(count - 1)), slice(count - 1, layers)]
         late = [slice(0, layers - count + 1), *(slice(i, i + 1) for i in range(layers - count + 1, layers))]
         monkeypatch.setattr(stages, "balanced_cut", lambda costs, count: late if spans == early else early)
     train(ranks, options(tmp_path, *flags, "--resume", "auto", run="two"))
-    one, two = final(tmp_path, "one"), final(tmp_path, "two")
+    one = final(tmp_path, "one")
+    two = final(tmp_path, "two")
     assert one.keys() == two.keys()
     assert "compress" not in case or one["memories"].any()
     for name, array in one.items():
@@ -288,7 +294,8 @@ def continues(tmp_path, flags, stages, relative=1e-4):
     train(stages[0][0], options(tmp_path, *flags, *stages[0][1], "--steps", "100", run="one"))
     for (ranks, more), steps in zip(stages, (30, 60, 100), strict=True):
         train(ranks, options(tmp_path, *flags, *more, "--steps", str(steps), "--resume", "auto", run="two"))
-    one, two = losses(tmp_path, "one"), losses(tmp_path, "two")
+    one = losses(tmp_path, "one")
+    two = losses(tmp_path, "two")
     assert len(one) == len(two) == 100
     worst = np.abs(two / one - 1).max()
     print(f"largest relative difference of the loss: {worst:.2e}")
@@ -310,7 +317,9 @@ class Slow(LocalStore):
     """A folder in which the writes of two ranks meet, and take a while, until `go` at least; it knows how many were under way."""
 
     now = most = 0
-    lock, both, go = threading.Lock(), threading.Barrier(2), threading.Event()
+    lock = threading.Lock()
+    both = threading.Barrier(2)
+    go = threading.Event()
 
     def write(self, name, file, content):
         if name == writer.TRIAL:

@@ -316,7 +316,8 @@ def test_a_fifo_in_place_of_a_shard_keeps_nobody_waiting(tmp_path):
 @pytest.mark.parametrize("kind", ["nothing", "folder", "empty", "longer", "forged"])
 def test_a_url_gets_the_same_checks(twice, tmp_path, kind):
     store = in_memory(tmp_path)
-    name, shard = naming.name_of(6), "shard-00001-of-00002.safetensors"
+    name = naming.name_of(6)
+    shard = "shard-00001-of-00002.safetensors"
     for path in (twice / "run" / "checkpoints" / name).iterdir():
         store.system.pipe_file(f"{store.root}/{name}/{path.name}", path.read_bytes())
     assert format.read(store.path(name))[0] == 6
@@ -337,7 +338,8 @@ def test_a_url_gets_the_same_checks(twice, tmp_path, kind):
 
 @pytest.mark.parametrize("where", ["folder", "memory"])
 def test_no_more_of_a_manifest_is_read_than_it_may_have(tmp_path, monkeypatch, where):
-    store, requested = (storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)), []
+    store = storage.open_store(tmp_path) if where == "folder" else in_memory(tmp_path)
+    requested = []
     write(store, 1)
     read = type(store).read
     monkeypatch.setattr(type(store), "read", lambda self, *which: requested.append(which) or read(self, *which))

@@ -53,7 +53,8 @@ def text():
 
 def said(raw, name=NAME):
     """Why a manifest is refused, in a short line and in time; nothing if it is not."""
-    why, began = "", time.process_time()
+    why = ""
+    began = time.process_time()
     try:
         manifest.decode(raw, name)
     except schema.SchemaError as refused:
@@ -80,11 +81,10 @@ def test_the_published_schema_has_no_part_that_is_not_used():
 
 
 def test_violations_of_the_published_schema_are_refused(any_text):
-    library, check = (
-        pytest.importorskip("jsonschema").Draft202012Validator(manifest.schema_file()),
-        schema.check(manifest.schema_file()),
-    )
-    fields, refused = json.loads(any_text + "}"), 0
+    library = pytest.importorskip("jsonschema").Draft202012Validator(manifest.schema_file())
+    check = schema.check(manifest.schema_file())
+    fields = json.loads(any_text + "}")
+    refused = 0
     first = fields["shards"][0]
     for shortened in (fields["layouts"], fields["layouts"][0][1], fields["shards"], first.get("runs") or first["spans"]):
         del shortened[1:]  # the library is slow
@@ -421,7 +421,8 @@ def test_an_older_format_has_no_kind(text):
 
 
 def test_a_shard_for_each_rank_and_one_for_each_node_hold_the_same_arrays(of_nodes):
-    older, newer = mutations.parameters(OF_RANKS), mutations.parameters(of_nodes)
+    older = mutations.parameters(OF_RANKS)
+    newer = mutations.parameters(of_nodes)
     assert older.keys() == newer.keys()
     for name in ("params", "optimizer.mean", "memories"):
         old, new = (np.concatenate([side[key].ravel() for key in older if key.startswith(name)]) for side in (older, newer))
@@ -485,7 +486,8 @@ def test_checkpoints_of_before_are_read(tmp_path):
     fields = json.loads(mutations.text_of(folder) + "}")
     del fields["meta"]["cut"], fields["meta"]["compress"]
     for shard in fields["shards"]:
-        raw, end = (folder / shard["file"]).read_bytes(), shard["header"][0]
+        raw = (folder / shard["file"]).read_bytes()
+        end = shard["header"][0]
         header = raw[8:end].rstrip(b" ")
         header += b" " * (-(8 + len(header)) % 64)
         header = len(header).to_bytes(8, "little") + header

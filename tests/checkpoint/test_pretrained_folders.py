@@ -37,7 +37,8 @@ MISSING = {"X-Error-Code": "EntryNotFound"}
 
 def folder_of(folder, changed=(), **fields):
     """Write a Llama in two shards."""
-    pieces, rng = reader.translate(ModelConfig(CONFIG, "")).pieces, np.random.default_rng(0)
+    pieces = reader.translate(ModelConfig(CONFIG, "")).pieces
+    rng = np.random.default_rng(0)
     tensors = {piece.theirs: rng.standard_normal(piece.shape).astype(np.float16) for piece in pieces} | dict(changed)
     files = {name: SHARDS[i % 2] for i, name in enumerate(tensors) if tensors[name] is not None}
     for shard in SHARDS:
@@ -110,7 +111,8 @@ def test_a_folder_with_two_versions_of_the_weights_is_refused(tmp_path):
 
 def test_a_rank_reads_only_its_part(tmp_path):
     keys = np.concatenate([np.full((4, 16), np.nan), np.full((4, 16), 7.0)])  # reading the first head would fail
-    source, flat = finding.newest(folder_of(tmp_path, {KEYS: keys})), np.zeros((4, 4, 16), np.float32)
+    source = finding.newest(folder_of(tmp_path, {KEYS: keys}))
+    flat = np.zeros((4, 4, 16), np.float32)
     second_head = boxes.part("block1/attention/qkv.weight", (32, 16), [(16, 32), (0, 16)], 0)
     source.fill(flat.reshape(-1), "params", FlatLayout(flat.size, (second_head,)), [slice(0, flat.size)])
     assert (flat[2] == 7).all()
@@ -123,7 +125,8 @@ def test_a_head_that_differs_from_the_embedding_is_kept(tmp_path):
 @pytest.mark.parametrize("settled_s", [0, 1e9], ids=["cached", "just written"])
 def test_the_digest_covers_every_element_and_the_config(tmp_path, monkeypatch, settled_s):
     monkeypatch.setattr(safetensors, "SETTLED_S", settled_s)
-    head, digests = np.zeros((256, 16), np.float16), []
+    head = np.zeros((256, 16), np.float16)
+    digests = []
     for version, (value, epsilon) in enumerate([(0, 0.1), (1, 0.1), (0, 0.2), (0, 0.1)]):
         head[128, 3] = value
         folder_of(tmp_path, {"lm_head.weight": head}, rms_norm_eps=epsilon)
@@ -179,7 +182,8 @@ def test_the_cache_and_the_context_shrink_to_the_free_memory(tmp_path, monkeypat
 
 def test_ranks_keep_calling_collectives_during_a_download(monkeypatch):
     monkeypatch.setattr(patience, "HEARTBEAT_S", 0.001)
-    calls, any_true = threading.Semaphore(0), votes.any_true
+    calls = threading.Semaphore(0)
+    any_true = votes.any_true
     monkeypatch.setattr(votes, "any_true", lambda comm, flag: calls.release() or any_true(comm, flag))
 
     def download():
@@ -218,7 +222,8 @@ def test_a_mistyped_path_is_no_name_on_the_hub(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_a_name_is_downloaded_from_the_hub_or_refused_in_one_line(tmp_path):
     pytest.importorskip("huggingface_hub")
-    served, asked = tmp_path / "served", []
+    served = tmp_path / "served"
+    asked = []
     served.mkdir()
     folder_of(served)
 

@@ -179,7 +179,8 @@ def test_foreign_files_in_a_store_stay(where):
 
 @pytest.mark.parametrize("mine, other", [("run[1]", "run1"), ("run?", "runA"), ("a*", "ab")])
 def test_a_name_that_is_also_a_pattern_touches_no_other_run(where, mine, other):
-    ours, theirs = storage.open_store(f"{where}/{mine}"), storage.open_store(f"{where}/{other}")
+    ours = storage.open_store(f"{where}/{mine}")
+    theirs = storage.open_store(f"{where}/{other}")
     for store in (theirs, ours):
         for step in (1, 2, 3):
             store.write(naming.name_of(step), SHARD, memoryview(b"x" * step))
@@ -198,7 +199,8 @@ def test_a_name_that_is_also_a_pattern_touches_no_other_run(where, mine, other):
 def test_a_checkpoint_is_registered_from_any_store(where, tmp_path):
     checkpoint(tmp_path / "run")
     folder = next(tmp_path.rglob(naming.MANIFEST)).parent
-    store, shard = storage.open_store(where), (folder / SHARD).read_bytes()
+    store = storage.open_store(where)
+    shard = (folder / SHARD).read_bytes()
     store.write(folder.name, SHARD, memoryview(shard))
     store.commit(folder.name, (folder / naming.MANIFEST).read_bytes())
     changes.register(Registry(tmp_path / "models"), "mine", where)

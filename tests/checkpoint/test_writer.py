@@ -124,8 +124,11 @@ class Reads:
     """Counts the bytes that are read from shards, and notes which ranks open manifests or list folders."""
 
     def __init__(self, monkeypatch):
-        self.bytes, self.openers = [], set()
-        read, files, names = LocalStore.read, LocalStore.files, LocalStore.names
+        self.bytes = []
+        self.openers = set()
+        read = LocalStore.read
+        files = LocalStore.files
+        names = LocalStore.names
 
         def counting(store, name, file, *span):
             content = read(store, name, file, *span)

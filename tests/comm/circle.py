@@ -12,7 +12,8 @@ comm = hpcai.init()
 node = comm.split_by_node()
 assert node.size == 2
 assert node.shares_memory
-x, word = np.full(LONG, comm.rank, np.float32), np.zeros(1, np.float32)
+x = np.full(LONG, comm.rank, np.float32)
+word = np.zeros(1, np.float32)
 if comm.rank == 0:
     sent = comm.isend(x, 2)
 if comm.rank == 1:

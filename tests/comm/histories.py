@@ -27,11 +27,15 @@ from hpcai.ops import native
 
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 FAULTS = ("late", "frozen", "frozen", "killed", "interrupted")
-ELEMENTS, UNTOUCHED, TIMEOUT_S, CALLS = 1 << 19, -7, 0.08, 3
+ELEMENTS = 1 << 19
+UNTOUCHED = -7
+TIMEOUT_S = 0.08
+CALLS = 3
 STARTING, CALLING, STOPPED, RETURNED, REUSED = range(5)
 """The states of a rank; a killed rank counts as REUSED."""
 
-LIBC, PRELOADED = ctypes.CDLL("librt.so.1"), ctypes.CDLL(None)
+LIBC = ctypes.CDLL("librt.so.1")
+PRELOADED = ctypes.CDLL(None)
 
 
 def until(condition):
@@ -65,8 +69,10 @@ def is_right(kind, x, rank, size, root):
 class History:
     def __init__(self, seed):
         self.rng = rng = random.Random(seed)  # forked ranks go on drawing the same numbers
-        self.size, self.fault = rng.randint(2, 4), rng.choice(FAULTS)
-        self.victim, self.faulty_call = rng.randrange(self.size), rng.randrange(CALLS - 1)
+        self.size = rng.randint(2, 4)
+        self.fault = rng.choice(FAULTS)
+        self.victim = rng.randrange(self.size)
+        self.faulty_call = rng.randrange(CALLS - 1)
         self.slots = np.frombuffer(mmap.mmap(-1, self.size * native.slot_bytes()), np.uint8)
         self.states, self.statuses = np.frombuffer(mmap.mmap(-1, 2 * self.size), np.uint8).reshape(2, -1)
         self.file = os.memfd_create("heap")
@@ -109,7 +115,8 @@ class History:
         kernels.serve_python(threading.get_ident(), None, 0, print)
         kernels.use_membarrier(self.rng.random() < 0.7 and kernels.register_membarrier())
         group = self.rng.choice([0, 0, 0, 2, self.size])
-        kernels.leader, kernels.grace_s = rank // group * group if group else -1, 0.01
+        kernels.leader = rank // group * group if group else -1
+        kernels.grace_s = 0.01
         kernels.unshared_bytes = self.rng.choice([0, 8192])
         native.kernels().allow_attach(os.getppid())
         self.states[rank] = CALLING
@@ -119,12 +126,15 @@ class History:
         return kernels
 
     def be_rank(self, rank):
-        rng, buffers = self.rng, (np.empty(ELEMENTS, np.int32), self.heap[rank])
+        rng = self.rng
+        buffers = (np.empty(ELEMENTS, np.int32), self.heap[rank])
         for memory in buffers:
             memory[:] = UNTOUCHED
         kernels = self.connect(rank)
         for number in range(CALLS):
-            kind, root, start = rng.choice(KINDS), rng.randrange(self.size), rng.randrange(2000)
+            kind = rng.choice(KINDS)
+            root = rng.randrange(self.size)
+            start = rng.randrange(2000)
             n = rng.choice([2, 300, 20_000, 130_000, 130_000]) * self.size
             x = buffers[rng.choice([0, 0, 1, 1, rank % 2])][start : start + n]
             x[:] = values(rank, n)
@@ -148,7 +158,8 @@ class History:
             if kernels.waiting_since:
                 raise KeyboardInterrupt
 
-        fault, timer = self.fault if number == self.faulty_call else "", None
+        fault = self.fault if number == self.faulty_call else ""
+        timer = None
         chance = self.rng.random()
         if fault == "interrupted":
             signal.signal(signal.SIGALRM, interrupt)
@@ -171,7 +182,8 @@ class History:
 
 
 def main(count, first_seed=0):
-    outcomes, wrong = collections.Counter(), []
+    outcomes = collections.Counter()
+    wrong = []
     for seed in range(first_seed, first_seed + count):
         history = History(seed)
         wrong += [] if history.run() else [seed]

@@ -19,8 +19,10 @@ class Host:
     """The host's communicators, and its pending work as functions that finish and check it."""
 
     def __init__(self, MPI):
-        self.MPI, self.world = MPI, MPI.COMM_WORLD.Dup()
-        self.comms, self.pending = [self.world.Dup()], []
+        self.MPI = MPI
+        self.world = MPI.COMM_WORLD.Dup()
+        self.comms = [self.world.Dup()]
+        self.pending = []
         self.window = MPI.Win.Create(np.zeros(1, np.int64), comm=self.world) if self.world.size > 1 else None
         self.added = 0
 
@@ -55,8 +57,10 @@ class Host:
 
     def drawn_sum(self, comm):
         """Return an array of this rank, its algorithm, and a function that checks the sum."""
-        n, dtype = self.rng.choice([1, 7, 3000, 70_000]), self.rng.choice([np.float32, np.complex128, np.uint32])
-        algorithm, base = self.rng.choice(["auto", "auto", "auto", "ring", "mpi"]), self.rng.randrange(1000)
+        n = self.rng.choice([1, 7, 3000, 70_000])
+        dtype = self.rng.choice([np.float32, np.complex128, np.uint32])
+        algorithm = self.rng.choice(["auto", "auto", "auto", "ring", "mpi"])
+        base = self.rng.randrange(1000)
         values = (np.arange(n) % 100 + base).astype(dtype) * (1 + 2j if dtype is np.complex128 else 1)
 
         def check(x):
@@ -81,7 +85,8 @@ class Host:
     def wildcard(self, comm):
         """A receive from any rank with any tag, which would take any message that hpcai sent on this communicator."""
         if comm:
-            got, status = np.zeros(LONG, np.uint8), self.MPI.Status()
+            got = np.zeros(LONG, np.uint8)
+            status = self.MPI.Status()
             request = comm.Irecv(got, self.MPI.ANY_SOURCE, self.MPI.ANY_TAG)
             self.pending.append(partial(self._end_wildcard, comm, request, got, status))
 
@@ -107,7 +112,8 @@ class Host:
     def message_first(self, _):
         """A rank comes to hpcai's collective only after a long message, whose sender or receiver already waits in it."""
         (early, late), early_sends = self.drawn_pair(), self.rng.random() < 0.5
-        x, request = np.full(2 * LONG, self.world.rank, np.int32), self.MPI.REQUEST_NULL
+        x = np.full(2 * LONG, self.world.rank, np.int32)
+        request = self.MPI.REQUEST_NULL
         if self.world.rank == early:
             request = self.world.Issend(x, late) if early_sends else self.world.Irecv(x, late)
         elif self.world.rank == late:

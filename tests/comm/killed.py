@@ -24,7 +24,8 @@ WAYS = {"segments": 1 << 30, "attached": 0, "symmetric": 0, "messages": 0, "node
 
 RANKS = len(WAYS) + 2
 LENGTHS = [3_000, 100_000, 1_000_000]
-LIMIT_S, STILL_S = 10.0, 0.05
+LIMIT_S = 10.0
+STILL_S = 0.05
 
 
 def allreduce(comm, x):
@@ -63,7 +64,8 @@ CALLS = [allreduce, alltoall, broadcast, gathered_each, exchanged_each]
 
 def repeated(comm, call, x, until_s=0.0):
     """Make the call three times, or for so long, and see that its results are right; returns the seconds of one."""
-    count, began = 0, time.monotonic()
+    count = 0
+    began = time.monotonic()
     while count < 3 or time.monotonic() < began + until_s:
         x[:] = comm.rank + 1
         result, expected = call(comm, x)
@@ -116,8 +118,10 @@ def main(seed, report_file):
     comm.transport.connect_all()
     for way, following in zip(ways, [*ways[1:], ""], strict=True):
         assert comm.shares_memory == (way not in ("messages", "nodes"))
-        call, n = CALLS[rng.integers(len(CALLS))], int(rng.choice(LENGTHS)) // comm.size * comm.size
-        victim, moment = int(rng.integers(comm.size)), rng.uniform(0, 3)
+        call = CALLS[rng.integers(len(CALLS))]
+        n = int(rng.choice(LENGTHS)) // comm.size * comm.size
+        victim = int(rng.integers(comm.size))
+        moment = rng.uniform(0, 3)
         description = f"{way}, {call.__name__} of {n} on {comm.size} ranks"
         x = comm.symmetric_empty(n) if way == "symmetric" else np.empty(n, np.float32)
         with comm.staged_up_to(WAYS[way]) if comm.shares_memory else contextlib.nullcontext():

@@ -16,11 +16,16 @@ class Sent:
     """A message under way, which numpy copies when it is assigned."""
 
     def __init__(self, transport, x):
-        self.transport, self.x, self.taken = transport, x, False
-        self.dtype, self.ndim, self.size = x.dtype, x.ndim, x.size
+        self.transport = transport
+        self.x = x
+        self.taken = False
+        self.dtype = x.dtype
+        self.ndim = x.ndim
+        self.size = x.size
 
     def __array__(self, dtype=None, copy=None):
-        came, self.taken = self.x.copy(), True
+        came = self.x.copy()
+        self.taken = True
         return came
 
     def done(self):

@@ -69,7 +69,11 @@ def ones(*shape: int, dtype: Any = np.float32) -> Any:
 class OnDevice:
     """As a GPU's array looks from outside."""
 
-    dtype, shape, size, nbytes, itemsize = np.dtype("f4"), (4,), 4, 16, 4
+    dtype = np.dtype("f4")
+    shape = (4,)
+    size = 4
+    nbytes = 16
+    itemsize = 4
     __cuda_array_interface__ = {"shape": (4,), "typestr": "<f4", "data": (16, False), "version": 3}
 
 
@@ -328,7 +332,8 @@ def read_only_sent(comm):
 
 @cell("messages")
 def awaited_during_collectives(comm):
-    x, y = np.zeros(20_000), np.full(20_000, 7.0)
+    x = np.zeros(20_000)
+    y = np.full(20_000, 7.0)
     pending = [comm.irecv(x, 1 - comm.rank, lane) for lane in (0,)]
     total = comm.allreduce(np.ones(50_000), algorithm="ring")
     comm.isend(y, 1 - comm.rank).wait()
@@ -447,7 +452,9 @@ def after_the_one_that_made_it(comm):
 
 def carried(comm, also):
     """What `also` comes to while a Background carries calls."""
-    gate, carrier, xs = threading.Event(), Background(), [np.full(1000, float(i)) for i in range(20)]
+    gate = threading.Event()
+    carrier = Background()
+    xs = [np.full(1000, float(i)) for i in range(20)]
     carrier.start(gate.wait, CELL_S)
     for x in xs:
         carrier.start(comm.allreduce, x)
@@ -489,7 +496,8 @@ cells(
 
 @cell("Background")
 def gives_more_in_a_call(comm):
-    carrier, x = Background(), np.ones(10)
+    carrier = Background()
+    x = np.ones(10)
     carrier.start(lambda: carrier.start(comm.allreduce, x))
     carrier.wait()
     right((x == 2).all() and comm.allreduce(np.ones(3))[0] == 2)
@@ -507,7 +515,8 @@ def goes_on_after_an_error(comm):
 
 @cell("callbacks", "UsageError", only_mpi=True)
 def call_in_a_signal_handler(comm):
-    group, refused = comm.split(0), []
+    group = comm.split(0)
+    refused = []
 
     def handler(number, frame):
         try:
@@ -537,7 +546,8 @@ def call_in_a_finalizer(comm):
             comm.barrier()
 
     refused = []
-    before, sys.unraisablehook = sys.unraisablehook, lambda hook_args: refused.append(hook_args.exc_type)
+    before = sys.unraisablehook
+    sys.unraisablehook = lambda hook_args: refused.append(hook_args.exc_type)
     try:
         carrier = Background()
 
@@ -698,7 +708,8 @@ def hung(name: str) -> None:
 
 def main() -> int:
     """All cells, each on a group of its own; prints rank 0's outcomes, and the others' where they differ. 1 if one is wrong."""
-    comm, wrong = hpcai.init(), 0
+    comm = hpcai.init()
+    wrong = 0
     for cell in CELLS:
         group = comm.split(0)
         group.transport.timeout_s = CELL_S / 2

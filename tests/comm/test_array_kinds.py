@@ -22,7 +22,8 @@ def operations(name):
 
 def drawn(ranks, n, name):
     """Return a row for each rank. Integers cover their whole range, so that sums wrap and the top bit is set."""
-    dtype, rng = (DTYPES | CPU_DTYPES)[name], np.random.default_rng([ranks, n])
+    dtype = (DTYPES | CPU_DTYPES)[name]
+    rng = np.random.default_rng([ranks, n])
     if dtype.kind in "iu":
         return rng.integers(np.iinfo(dtype).min, np.iinfo(dtype).max, (ranks, n), dtype, endpoint=True)
     real, imaginary = rng.uniform(0.5, 2, (2, ranks, n)) * rng.choice([-1, 1], (2, ranks, n))
@@ -128,7 +129,8 @@ def test_fortran_order_stays_and_changes_no_value(algorithm, dtype, op):
             comm.alltoall,
         ):
             x = field(comm.rank, dtype)
-            expected, got = call(x.copy("C")), call(x)
+            expected = call(x.copy("C"))
+            got = call(x)
             assert got.tolist() == expected.tolist()
             assert got is x or (got.ndim == 1 and not got.flags.writeable)
             assert checks.is_fortran(x)

@@ -13,7 +13,8 @@ from hpcai.errors import UsageError
 
 @pytest.mark.parametrize("carrier", [Background, Deferred])
 def test_calls_are_made_in_order_before_wait_returns(carrier):
-    calls, runner = [], carrier()
+    calls = []
+    runner = carrier()
     for turn in range(3):
         for i in range(50):
             runner.start(calls.append, (turn, i))
@@ -27,7 +28,8 @@ def test_wait_raises_the_first_error_and_later_calls_are_skipped(carrier):
     def fail():
         raise ValueError("no")
 
-    calls, runner = [], carrier()
+    calls = []
+    runner = carrier()
     for call in (lambda: calls.append(1), fail, lambda: calls.append(2)):
         runner.start(call)
     with pytest.raises(ValueError, match="no"):
@@ -39,7 +41,9 @@ def test_wait_raises_the_first_error_and_later_calls_are_skipped(carrier):
 
 
 def test_the_caller_goes_on_and_is_known_to_compute():
-    runner, gate, seen = Background(), threading.Event(), []
+    runner = Background()
+    gate = threading.Event()
+    seen = []
     runner.start(lambda: seen.append(background.computing))
     runner.start(gate.wait, 10)
     while not seen:
@@ -52,7 +56,8 @@ def test_the_caller_goes_on_and_is_known_to_compute():
 
 def test_collectives_of_many_ranks_meet():
     def program(comm):
-        runner, xs = Background(), [np.full(1000, comm.rank + float(i)) for i in range(20)]
+        runner = Background()
+        xs = [np.full(1000, comm.rank + float(i)) for i in range(20)]
         for x in xs:
             runner.start(comm.allreduce, x)
         runner.wait()
@@ -63,7 +68,8 @@ def test_collectives_of_many_ranks_meet():
 
 def test_after_an_error_on_all_ranks_the_started_calls_still_run():
     def program(comm):
-        runner, x = Background(), np.ones(4)
+        runner = Background()
+        x = np.ones(4)
         runner.start(comm.allreduce, x)
         runner.start(comm.allreduce, x)
         runner.abandon(KeyError("mine"))
@@ -79,10 +85,12 @@ def test_after_an_error_on_all_ranks_the_started_calls_still_run():
 @pytest.mark.parametrize("within_wait", [False, True])
 def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_that_error(monkeypatch, within_wait):
     monkeypatch.setattr(background, "ABANDON_TIMEOUT_S", 0.05)
-    gates, calls = [threading.Event(), threading.Event()], []
+    gates = [threading.Event(), threading.Event()]
+    calls = []
 
     def interrupted(carrier):
-        real, once = carrier._idle.wait_for, [ValueError("my own")]
+        real = carrier._idle.wait_for
+        once = [ValueError("my own")]
         carrier._idle.wait_for = lambda *rest: real(*rest) if not once else (_ for _ in ()).throw(once.pop())
         with pytest.raises(ValueError, match="my own"):
             carrier.wait()
@@ -111,7 +119,8 @@ def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_tha
 
 
 def test_without_a_thread_abandoned_calls_are_not_made_later():
-    calls, runner = [], Deferred()
+    calls = []
+    runner = Deferred()
     runner.start(calls.append, 1)
     runner.abandon(KeyboardInterrupt())
     runner.start(calls.append, 2)
@@ -131,7 +140,9 @@ def test_a_forked_child_has_no_thread_for_calls():
 
 
 def test_calls_that_could_come_in_another_order_are_refused():
-    runner, other, refused = Background(), Background(), []
+    runner = Background()
+    other = Background()
+    refused = []
 
     def try_it(call, *arguments):
         try:
@@ -188,7 +199,9 @@ def test_reductions_go_on_beside_computation(monkeypatch, node):
 
 def test_a_request_raises_its_own_error_and_later_requests_are_skipped():
     def program(comm):
-        first, wrong, behind = comm.iallreduce(np.ones(3)), comm.iallreduce(np.ones(3), "median"), comm.iallreduce(np.ones(3))
+        first = comm.iallreduce(np.ones(3))
+        wrong = comm.iallreduce(np.ones(3), "median")
+        behind = comm.iallreduce(np.ones(3))
         assert first.wait().tolist() == [2.0] * 3
         with pytest.raises(ValueError, match="median"):
             wrong.wait()
@@ -214,7 +227,8 @@ def test_where_no_thread_may_call_mpi_wait_makes_the_call(monkeypatch):
 
 def test_a_skipped_call_is_done():
     def program(comm):
-        failed, left_out = comm.iallreduce([1.0]), comm.iallreduce(np.ones(3))
+        failed = comm.iallreduce([1.0])
+        left_out = comm.iallreduce(np.ones(3))
         while not (failed.done() and left_out.done()):
             time.sleep(0.001)
         with pytest.raises(TypeError):
@@ -226,7 +240,8 @@ def test_a_skipped_call_is_done():
 
 
 def test_a_thread_ends_with_its_background():
-    carrier, calls = Background(), []
+    carrier = Background()
+    calls = []
     carrier.start(calls.append, 1)
     carrier.wait()
     thread = carrier._thread

@@ -176,7 +176,8 @@ def test_a_call_in_words():
 
 
 def test_bools_and_unaligned_arrays_are_reduced_as_copies():
-    x, raw = np.zeros(3, np.float32), np.zeros(13, np.uint8)
+    x = np.zeros(3, np.float32)
+    raw = np.zeros(13, np.uint8)
     askew = raw[1:].view(np.float32)
     assert checks.reducible_copy(x, "sum") is x
     assert checks.reducible_copy(askew, "") is askew

@@ -111,7 +111,8 @@ def test_allgather_each_is_one_allgather_after_the_other_and_asks_one_ahead(size
         monkeypatch.setenv("HPCAI_NODE", "0")
 
     def program(comm):
-        produced, came = [], []
+        produced = []
+        came = []
 
         def arrays():
             for i, n in enumerate((10, 0, 100_003, 7, 7)):
@@ -144,7 +145,9 @@ def test_exchange_each_runs_alltoall_own_and_allgather_on_each_array(size, share
         return x.reshape(size, 4, 2) if i == 0 else x
 
     def program(comm):
-        produced, owned, count = [], [], 0
+        produced = []
+        owned = []
+        count = 0
 
         def arrays():
             for i in range(len(widths)):
@@ -255,7 +258,8 @@ def test_the_mean_of_f16_does_not_overflow():
 
 @pytest.mark.parametrize("dtype", [np.int32, np.int64])
 def test_the_mean_of_integers_is_right_where_their_sum_overflows(dtype):
-    ends, rng = np.iinfo(dtype), np.random.default_rng(0)
+    ends = np.iinfo(dtype)
+    rng = np.random.default_rng(0)
     values = [ends.max, ends.min, ends.max - 1, ends.min + 1, -7, -1, 0, 1, 7]
 
     def program(comm):
@@ -293,7 +297,9 @@ def test_every_path_on_a_node_gives_the_same_bytes(name, size, monkeypatch):
     parts = (rng.normal(size=(size, n)) * 1000).astype(DTYPES[name])
 
     def program(comm):
-        x, y, z = comm.symmetric_empty(n, DTYPES[name]), parts[comm.rank].copy(), parts[comm.rank].copy()
+        x = comm.symmetric_empty(n, DTYPES[name])
+        y = parts[comm.rank].copy()
+        z = parts[comm.rank].copy()
         x[:] = y
         comm.allreduce(x, "mean")
         comm.allreduce(y, "mean")
@@ -375,7 +381,8 @@ def test_long_symmetric_arrays_are_copied_whole_wherever_they_begin(kind, begin)
         getattr(comm, kind)(x)
         return x.tobytes(), whole[:begin].tobytes() + whole[begin + n :].tobytes()
 
-    first, other = values(0), values(1)
+    first = values(0)
+    other = values(1)
     expected = np.concatenate([first[: n // 2], other[n // 2 :]]) if kind == "allgather" else first
     for came, beside in threads.run(2, program):
         assert came == expected.tobytes()

@@ -181,7 +181,8 @@ def test_on_all_returns_each_ranks_result_and_raises_everywhere():
 def test_the_work_of_on_all_is_not_a_call_of_the_communicator():
     def program(comm):
         def is_calling():
-            answers, thread = [], threading.current_thread()
+            answers = []
+            thread = threading.current_thread()
             observer = threading.Thread(target=lambda: answers.append(stacks.is_calling(thread)))
             observer.start()
             observer.join()
@@ -222,7 +223,8 @@ def test_wait_statistics_come_from_shared_memory_and_else_from_the_transport(mon
     """And what nobody knows is as where ranks share none."""
     monkeypatch.setenv("HPCAI_NODE", "0")
     comm = threads.run(1, lambda comm: comm)[0]
-    comm.transport.waiting_since, comm.transport.waited_s = 3.0, 7.0
+    comm.transport.waiting_since = 3.0
+    comm.transport.waited_s = 7.0
     assert (comm.shares_memory, comm.reaches, comm.notices_ends) == (False, False, True)
     assert (comm.waiting_since, comm.waited_s, comm.missing(), comm.addresses(np.ones(3))) == (3.0, 7.0, None, None)
     native = SimpleNamespace(waiting_since=5.0, waited_s=0.5, missing=lambda: [1], timeout_s=1.0)
@@ -230,7 +232,8 @@ def test_wait_statistics_come_from_shared_memory_and_else_from_the_transport(mon
     assert (comm.shares_memory, comm.reaches, comm.notices_ends) == (True, True, False)
     assert (comm.waiting_since, comm.waited_s, comm.missing(), comm.addresses(np.ones(3))) == (5.0, 7.5, [1], [3])
     native.waiting_since = 0.0
-    comm._memory.reaches, comm._memory.notices_ends = False, True
+    comm._memory.reaches = False
+    comm._memory.notices_ends = True
     assert (comm.waiting_since, comm.reaches, comm.notices_ends) == (3.0, False, True)
 
 

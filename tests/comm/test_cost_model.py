@@ -66,7 +66,8 @@ def test_an_unmeasured_constant_keeps_its_default():
 
 def test_a_fit_weighs_relative_errors():
     """Times that no line explains: the fit is the line that numpy finds with weights of 1 / seconds."""
-    nbytes, seconds = np.array([8.0, 1e3, 1e5, 1e7]), np.array([1e-5, 3e-5, 2e-4, 5e-3])
+    nbytes = np.array([8.0, 1e3, 1e5, 1e7])
+    seconds = np.array([1e-5, 3e-5, 2e-4, 5e-3])
     byte_s, call_s = np.polyfit(nbytes, seconds, 1, w=1 / seconds)
     fitted = cost_model.fit([("mpi", int(n), s) for n, s in zip(nbytes, seconds, strict=True)], SHAPE)
     assert fitted.library_call_s == pytest.approx(call_s, rel=1e-6)
@@ -108,7 +109,8 @@ def test_short_arrays_take_few_messages_and_long_ones_few_bytes():
 
 
 def test_a_higher_latency_keeps_longer_arrays_in_few_rounds():
-    fabric, ethernet = Constants(), Constants(message_s=50e-6, network_byte_s=0.1e-9)
+    fabric = Constants()
+    ethernet = Constants(message_s=50e-6, network_byte_s=0.1e-9)
     shape = WorldShape(16, 4, 64)
     assert [cost_model.choose(1 << 17, shape, constants) for constants in (fabric, ethernet)] == ["halving_doubling", "short"]
     assert [cost_model.choose(1 << 23, shape, constants) for constants in (fabric, ethernet)] == [

@@ -28,11 +28,13 @@ def test_two_communicators_of_the_same_ranks_keep_their_values_apart():
 
     def program(comm):
         row, column = divmod(comm.rank, 3)
-        along, across = comm.split(row), comm.split(column, key=-row)
+        along = comm.split(row)
+        across = comm.split(column, key=-row)
         assert (along.rank, along.size, across.rank, across.size) == (column, 3, 1 - row, 2)
         results = []
         for turn in (1, 2):
-            x, y = np.array([10.0 * row + column]) * turn, np.array([10.0 * row + column]) * turn
+            x = np.array([10.0 * row + column]) * turn
+            y = np.array([10.0 * row + column]) * turn
             results.append((along.allreduce(x)[0], across.allreduce(y, "max")[0]))
         inner = along.split(column // 2)  # one of one
         results.append((inner.size, inner.allreduce(np.array([1]))[0]))
@@ -42,7 +44,8 @@ def test_two_communicators_of_the_same_ranks_keep_their_values_apart():
 
     for rank, results in enumerate(hpcai.run_threads(6, program)):
         row, column = divmod(rank, 3)
-        total, most = 30 * row + 3, 10 + column
+        total = 30 * row + 3
+        most = 10 + column
         size = 2 if column < 2 else 1
         assert results == [(total, most), (2 * total, 2 * most), (size, size), (3 + column, 3 * row + 2), (3 * row, 3 + column)]
 
@@ -51,7 +54,8 @@ def test_groups_of_some_ranks_are_others_for_other_tags():
     def program(comm):
         if comm.rank == 1:
             return None
-        first, other = comm.group([0, 2, 3]), comm.group([3, 0, 2], tag=1)
+        first = comm.group([0, 2, 3])
+        other = comm.group([3, 0, 2], tag=1)
         sums = first.allreduce(np.array([comm.rank])), other.reduce_scatter(np.arange(3) * (comm.rank + 1))
         return first.rank, other.rank, sums[0][0], sums[1].tolist()
 
@@ -60,8 +64,10 @@ def test_groups_of_some_ranks_are_others_for_other_tags():
 
 def test_a_collective_is_done_when_its_result_is_there():
     def program(comm):
-        x, y = np.full(5, comm.rank + 1.0), np.full(3, comm.rank + 1, np.int64)
-        first, second = comm.iallreduce(x, "mean"), comm.iallreduce(y, "max")
+        x = np.full(5, comm.rank + 1.0)
+        y = np.full(3, comm.rank + 1, np.int64)
+        first = comm.iallreduce(x, "mean")
+        second = comm.iallreduce(y, "max")
         polled(second)
         assert first.done()  # they run in order
         seen = x.tolist(), y.tolist()

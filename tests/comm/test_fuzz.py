@@ -25,7 +25,8 @@ from tests.comm.late import LateTransport
 from tests.comm.pacing import cut_finely
 from tests.laws import OPS, assert_reduced, shares
 
-HEAP, PERIOD = 1 << 21, 1021
+HEAP = 1 << 21
+PERIOD = 1021
 COUNT = int(os.environ.get("HPCAI_FUZZ", "400"))
 KINDS = ["allreduce"] * 8 + ["reduce_scatter", "allgather", "broadcast", "alltoall"] * 6
 KINDS += ["iallreduce", "allgather_each", "exchange_each"] * 2 + ["refused"]
@@ -104,7 +105,8 @@ def test_random_collectives_equal_numpy(comm, monkeypatch, per_node):
     heap = [[g.symmetric_empty(HEAP, np.uint8) if g else None for _ in range(2)] for g in groups]
     ways = Counter()
     for _ in range(COUNT):
-        which, drawn = int(rng.integers(len(groups))), draw(rng)
+        which = int(rng.integers(len(groups)))
+        drawn = draw(rng)
         if (group := groups[which]) is None:
             continue
         drawn = fitted(drawn, group.size)
@@ -134,7 +136,8 @@ def test_arrays_in_flight_are_not_written(size, monkeypatch):
         rng = np.random.default_rng(size)
         for i in range(COUNT // 10):
             drawn = draw(rng)
-            kind, algorithm = ("exchange_each", "allgather_each", drawn.kind)[i % 3], drawn.algorithm.replace("mpi", "ring")
+            kind = ("exchange_each", "allgather_each", drawn.kind)[i % 3]
+            algorithm = drawn.algorithm.replace("mpi", "ring")
             drawn = fitted(drawn._replace(kind=kind, n=min(drawn.n, 16_000), algorithm=algorithm), size)
             parts = parts_of(drawn, size)
             call(comm, drawn, parts.of(comm.rank), parts)
@@ -144,7 +147,9 @@ def test_arrays_in_flight_are_not_written(size, monkeypatch):
 
 def call(group, drawn, x, parts):
     """Make the call, and compare what it gives with numpy's."""
-    kind, op, algorithm = drawn.kind, drawn.op, "auto" if drawn.algorithm == "auto" else "ring"
+    kind = drawn.kind
+    op = drawn.op
+    algorithm = "auto" if drawn.algorithm == "auto" else "ring"
     if kind in ("allreduce", "iallreduce"):
         returned = getattr(group, kind)(x, op, algorithm=drawn.algorithm)
         if kind == "iallreduce":
@@ -191,7 +196,9 @@ def refused(group, drawn, x):
 
 def stream(group, drawn, x, parts):
     """One to four arrays in turn, in two places that take turns or in new ones that nobody keeps; owners have two places."""
-    places, owners, count = (x, np.empty_like(x)), itertools.cycle((np.empty_like(x), np.empty_like(x))), 1 + drawn.root % 4
+    places = (x, np.empty_like(x))
+    owners = itertools.cycle((np.empty_like(x), np.empty_like(x)))
+    count = 1 + drawn.root % 4
     exchanges = drawn.kind == "exchange_each" and x.size
 
     def arrays():

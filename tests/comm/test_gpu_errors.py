@@ -106,7 +106,8 @@ def test_all_ranks_raise_if_nccl_fails_to_make_an_id(xp, monkeypatch):
 
 
 def test_a_copy_into_a_strided_host_array(xp):
-    x, out = xp.ones(2), np.zeros(4)
+    x = xp.ones(2)
+    out = np.zeros(4)
     with pytest.raises(RuntimeError, match="contiguous"):
         x.get(out=out[::2])
     copy_into(out[::2], x)
@@ -139,7 +140,8 @@ def test_the_events_of_a_dropped_communicator_last_until_all_ranks_have_dropped_
 
 
 def test_memory_stays_mapped_while_a_kernel_may_use_it():
-    cuda, finished = MagicMock(), SimpleNamespace(done=False)
+    cuda = MagicMock()
+    finished = SimpleNamespace(done=False)
     release = partial(peers._release, cuda, np.zeros((2, 1)), 0, [], {1 << 21}, {1 << 22}, finished, None)
     assert not release()
     assert not cuda.mock_calls
@@ -160,7 +162,8 @@ def test_where_ranks_outlive_each_other_no_gpu_waits_for_another(xp, monkeypatch
 
 
 def test_memory_for_other_ranks_may_come_from_what_cupy_has_cached(xp, monkeypatch):
-    pool, malloc = xp.get_default_memory_pool(), xp.cuda.runtime.malloc
+    pool = xp.get_default_memory_pool()
+    malloc = xp.cuda.runtime.malloc
     xp.empty(4 << 20, np.uint8)
     cached = pool.total_bytes()
 
@@ -177,7 +180,8 @@ def test_memory_for_other_ranks_may_come_from_what_cupy_has_cached(xp, monkeypat
 @needs_kernels
 def test_a_block_is_freed_only_after_its_last_collective(xp, monkeypatch):
     monkeypatch.setattr("hpcai.comm.transport.shared_memory.pool.POOL_BYTES", 0)
-    free, were_finished = peers.Peers._free, []
+    free = peers.Peers._free
+    were_finished = []
 
     def noted(self, *arguments):
         were_finished.append(self.finished.own.done)

@@ -25,7 +25,9 @@ def all_are_right(comm):
     for name, n in (("f32", 4099), ("bf16", 1001), ("i64", 3), ("f64", 1)):
         for op in OPS:
             values = shares(comm.size, n, name)[comm.rank]
-            expected, x, y = values.copy(), xp.asarray(values), comm.adopt(xp.asarray(values))
+            expected = values.copy()
+            x = xp.asarray(values)
+            y = comm.adopt(xp.asarray(values))
             comm.allreduce(expected, op)
             for reduced in (comm.allreduce(x, op), comm.allreduce(y, op), comm.allreduce(y[:], "max")):
                 assert reduced.get().tobytes() == expected.tobytes(), (name, n, op)
@@ -49,7 +51,8 @@ def test_processes_address_each_other_s_gpus(comm, monkeypatch):
 @needs_kernels
 def test_background_calls_wait_for_earlier_gpu_work(comm):
     """And what is given after `wait` waits for them. Nothing else synchronizes here."""
-    xp, carrier = device.library("cupy"), Background()
+    xp = device.library("cupy")
+    carrier = Background()
     for i in range(20):
         x = xp.zeros(1000, np.float32)
         x += comm.rank + i
@@ -62,7 +65,9 @@ def test_background_calls_wait_for_earlier_gpu_work(comm):
 @only_standin
 def test_arrays_that_a_background_still_uses_keep_their_memory():
     """Though the thread that gave them has dropped them, and makes new ones."""
-    xp, carrier, called = device.library("cupy"), Background(), threading.Event()
+    xp = device.library("cupy")
+    carrier = Background()
+    called = threading.Event()
 
     def add(x):
         x += 1  # which the GPU does late
@@ -79,7 +84,8 @@ def test_arrays_that_a_background_still_uses_keep_their_memory():
 
 @only_standin
 def test_work_after_an_error_follows_the_gpu_work_of_abandoned_calls():
-    xp, carrier = device.library("cupy"), Background()
+    xp = device.library("cupy")
+    carrier = Background()
     x = xp.zeros(1000, np.float32)
     xp.cuda.get_current_stream().synchronize()
     carrier.start(x.fill, 1)

@@ -148,7 +148,8 @@ def test_messages_may_be_waited_for_in_any_order():
 
 def test_calls_of_several_ranks_threads_are_carried_at_the_same_time():
     def program(comm):
-        carrier, x = Background(), np.ones(50)
+        carrier = Background()
+        x = np.ones(50)
         carrier.start(time.sleep, 0.01 * comm.rank)
         carrier.start(comm.allreduce, x)
         with pytest.raises(UsageError, match="while a Background carries calls of this thread"):
@@ -162,7 +163,8 @@ def test_calls_of_several_ranks_threads_are_carried_at_the_same_time():
 
 def test_a_communicator_made_in_the_background_belongs_to_the_calling_thread():
     def program(comm):
-        created, x = [], np.ones(4)
+        created = []
+        x = np.ones(4)
         for _ in range(2):  # two threads of Backgrounds, one giver
             carrier = Background()
             if not created:

@@ -39,7 +39,8 @@ def test_only_the_ranks_of_the_communicator_take_part(MPI, half):
 
 @pytest.mark.mpi
 def test_handles_give_the_same_communicator(half):
-    comm, number = hpcai.init(half), half.py2f()
+    comm = hpcai.init(half)
+    number = half.py2f()
     of_petsc = SimpleNamespace(tompi4py=lambda: half)
     handles = [number, np.int32(number), np.array(number, np.int32), ctypes.c_int(number), ctypes.c_void_p(half.handle), of_petsc]
     assert all(hpcai.init(handle) is comm for handle in (half, comm, *handles))
@@ -47,7 +48,8 @@ def test_handles_give_the_same_communicator(half):
 
 @pytest.mark.mpi
 def test_a_duplicate_of_the_host_gets_a_communicator_of_its_own(half):
-    first, duplicate = hpcai.init(half), half.Dup()
+    first = hpcai.init(half)
+    duplicate = half.Dup()
     second = hpcai.init(duplicate)
     duplicate.Free()
     assert second is not first

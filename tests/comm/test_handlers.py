@@ -41,7 +41,8 @@ def test_signals_end_forked_children():
 
 
 def test_other_threads_set_no_handlers():
-    before, seen = signal.getsignal(signal.SIGUSR2), []
+    before = signal.getsignal(signal.SIGUSR2)
+    seen = []
 
     def work() -> None:
         with handling({signal.SIGUSR2: lambda *_: None}):

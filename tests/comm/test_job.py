@@ -372,7 +372,8 @@ def test_an_error_of_all_ranks_is_one_line_and_its_code(hooks, capsys, monkeypat
             raise RankMismatch("others wait")
 
     monkeypatch.setattr(job._job, "replaced", False)
-    hooks.world.leave, hooks.world.rank = leave, 0
+    hooks.world.leave = leave
+    hooks.world.rank = 0
     job._install_hooks(hooks.world)
     error = UsageError("no such\noption")
     error.everywhere = True

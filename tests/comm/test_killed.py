@@ -18,7 +18,8 @@ KILLS = int(os.environ.get("HPCAI_TORTURE", "4"))
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 @pytest.mark.parametrize("seed", range(math.ceil(KILLS / len(killed.WAYS))))
 def test_survivors_continue_when_ranks_are_killed_within_collectives(seed, tmp_path):
-    report_file, program = tmp_path / "said", (str(Path(killed.__file__)),)
+    report_file = tmp_path / "said"
+    program = (str(Path(killed.__file__)),)
     report_file.touch()
     code, _, err = run(killed.RANKS, seed, report_file, program=program, launcher=["--with-ft", "ulfm"], HPCAI_TIMEOUT_S="20")
     assert (code, len(report_file.read_text().splitlines())) == (0, len(killed.WAYS)), report_file.read_text() + err

@@ -9,14 +9,16 @@ from hpcai.comm import threads
 
 def test_a_message_in_one_lane_passes_an_earlier_one_in_the_other():
     def program(comm):
-        other, received = 1 - comm.rank, []
+        other = 1 - comm.rank
+        received = []
         receivers = (
             comm.recv,
             lambda *arguments: comm.irecv(*arguments).wait(),
             lambda *arguments: comm.receive(*arguments).wait(),
         )
         for send, receive in itertools.product((comm.send, comm.isend), receivers):
-            sent, came = [send(np.array([10.0 + lane]), other, lane) for lane in (0, 1)], np.zeros((2, 1))
+            sent = [send(np.array([10.0 + lane]), other, lane) for lane in (0, 1)]
+            came = np.zeros((2, 1))
             receive(came[1], other, 1)
             assert came[1] == 11
             receive(came[0], other, 0)

@@ -75,7 +75,8 @@ def test_the_codec_is_tried_only_on_a_slow_link(gbit, is_tried, monkeypatch):
 @pytest.mark.parametrize("size", [2, 5])
 def test_a_first_call_of_4_mib_sends_a_small_multiple(gbit, most_mib, size, monkeypatch):
     made_up_trials(monkeypatch, gbit)
-    sent, send = [], ThreadTransport.send
+    sent = []
+    send = ThreadTransport.send
     monkeypatch.setattr(ThreadTransport, "send", lambda self, x, *more: sent.append(x.nbytes) or send(self, x, *more))
     on_simulated_nodes(monkeypatch, lambda comm: after_a_long_call(comm, 1 << 20), size)
     beyond_two_nodes = 4 * (2 * (size - 1) / size - 1)
@@ -114,7 +115,8 @@ def test_a_turn_takes_the_median_of_the_ranks_means_without_the_first(monkeypatc
 @pytest.mark.parametrize("kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
 @pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
 def test_each_depth_gives_right_schedules_with_more_segments_than_slots(depth, kind, algorithm):
-    layout, call = NodeLayout(range(3)), Call(kind, 1500, 4)
+    layout = NodeLayout(range(3))
+    call = Call(kind, 1500, 4)
     symbolic.check(layout, call, [table.build(layout, rank, call, algorithm, Pacing(24, depth)) for rank in range(3)])
 
 
@@ -209,12 +211,14 @@ def test_the_longest_arrays_are_sent_without_a_copy_unless_one_rank_forbids_it(c
         monkeypatch.setenv("HPCAI_ZERO_COPY", "0")
     nodes = across_nodes(comm, monkeypatch)
     after_a_long_call(nodes)
-    barriers, agree = [], nodes.runner.agree
+    barriers = []
+    agree = nodes.runner.agree
     monkeypatch.setattr(nodes.runner, "agree", lambda *call: barriers.append(call) or agree(*call))
     values = np.arange(comm.size << 18, dtype=np.float32) % 1021
     for _ in range(3):
         x = nodes.allreduce(values * (comm.rank + 1), algorithm="ring")
-        result, x[:] = x.copy(), 77
+        result = x.copy()
+        x[:] = 77
         assert (result == values * (comm.size * (comm.size + 1) // 2)).all()
     assert nodes.runner.executor.native.spliced_bytes == is_allowed * 3 * 2 * (comm.size - 1) << 20
     assert len(barriers) == is_allowed * 3

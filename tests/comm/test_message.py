@@ -104,7 +104,8 @@ def some_bytes(length, seed=0):
 
 def pass_short_and_long_arrays(comm):
     """Each rank sends arrays to its right neighbor, which waits for them in reverse order."""
-    right, left = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
+    right = (comm.rank + 1) % comm.size
+    left = (comm.rank - 1) % comm.size
 
     def arrays(rank):
         flat = [some_bytes(length, rank) for length in LENGTHS + LENGTHS[::-1]]
@@ -134,7 +135,8 @@ def test_short_and_long_arrays_keep_their_values_and_their_order_over_mpi(comm):
 @pytest.mark.parametrize("length, messages", [(0, 1), (INLINE_BYTES, 1), (INLINE_BYTES + 1, 2)])
 def test_a_short_array_takes_one_message_and_send_copies_any(length, messages):
     def program(comm):
-        sent, send = [], comm.transport.send
+        sent = []
+        send = comm.transport.send
         comm.transport.send = lambda x, to, lane: sent.append(x) or send(x, to, lane)
         x = some_bytes(length)
         comm.send(x, 0)
@@ -174,7 +176,9 @@ def test_a_receive_of_bytes_may_be_longer_than_its_message():
 
 
 def test_starting_receives_costs_a_few_tests_each(monkeypatch):
-    ranks, tests, done = 24, [], _Receive.done
+    ranks = 24
+    tests = []
+    done = _Receive.done
     monkeypatch.setattr(_Receive, "done", lambda self: tests.append(self) or done(self))
 
     def program(comm):

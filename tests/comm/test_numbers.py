@@ -78,7 +78,8 @@ def test_a_number_meets_no_array_and_no_other_operation():
 
 def test_habits_get_advice():
     def program(comm):
-        send, recv = np.ones(3), np.zeros(3)
+        send = np.ones(3)
+        recv = np.zeros(3)
         with pytest.raises(TypeError, match=r"pass allreduce\(send, out=recv\)"):
             comm.allreduce(send, recv)
         with pytest.raises(RankMismatch, match=r"call allgatherv\(rows\)"):

@@ -27,7 +27,8 @@ def payload(rank, length):
 def check_values(comm):
     ranks = range(comm.size)
     for turn, length in enumerate(LENGTHS):
-        root, own = turn % comm.size, payload(comm.rank, length)
+        root = turn % comm.size
+        own = payload(comm.rank, length)
         everyones = [payload(rank, length) for rank in ranks]
         assert comm.broadcast_object(own, root) == everyones[root]
         assert comm.gather_object(own, root) == (everyones if comm.rank == root else None)
@@ -126,7 +127,9 @@ def test_an_allgather_limits_the_total_and_a_broadcast_nothing(monkeypatch):
 def test_a_rank_sends_few_bytes_to_few_peers(monkeypatch):
     size = 40
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "4")
-    peers, sent, send = defaultdict(set), Counter(), ThreadTransport.send
+    peers = defaultdict(set)
+    sent = Counter()
+    send = ThreadTransport.send
 
     def counting_send(self, x, to, lane=0):
         peers[self.ranks[self.rank]].add(self.ranks[to])

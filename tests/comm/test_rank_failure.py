@@ -21,7 +21,8 @@ class Waited(np.ndarray):
 
 def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
     """The rest of a long message may still arrive in them, after the recovery too."""
-    seen, steps = {}, []
+    seen = {}
+    steps = []
 
     def after_step(training):
         run.advance(training.progress.step, no_votes())
@@ -56,7 +57,8 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
 
 def test_a_rank_whose_split_from_newcomers_fails_votes_against():
     """Those that could would wait for it in the vote for ever."""
-    votes, revoked = [], []
+    votes = []
+    revoked = []
 
     def split(color):
         raise RankFailed("as if")

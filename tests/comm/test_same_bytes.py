@@ -27,8 +27,10 @@ pytestmark = pytest.mark.skipif(
 @contextlib.contextmanager
 def other_mode(on):
     """This thread flushes subnormal numbers, as after loading a library built with -ffast-math, and rounds upwards."""
-    libm, (word, flushes, upwards) = ctypes.CDLL("libm.so.6"), MODES[platform.machine()]
-    before, changed = (ctypes.c_uint32 * 8)(), (ctypes.c_uint32 * 8)()
+    libm = ctypes.CDLL("libm.so.6")
+    (word, flushes, upwards) = MODES[platform.machine()]
+    before = (ctypes.c_uint32 * 8)()
+    changed = (ctypes.c_uint32 * 8)()
     libm.fegetenv(before)
     changed[:] = before
     changed[word] |= (flushes | upwards) * on
@@ -103,7 +105,8 @@ def test_the_mode_of_one_rank_changes_no_sum(comm, algorithm):
 )
 def test_compressed_means_are_the_same_on_ranks_with_different_modes(codec, size):
     def program(comm):
-        reducer, means = by_name(codec, size, [(0, (64, 64))]), []
+        reducer = by_name(codec, size, [(0, (64, 64))])
+        means = []
         for scale in (1, 1e-38):
             x = (np.random.default_rng(comm.rank).normal(size=4096) * scale).astype(np.float32)
             state = reducer.init(x)

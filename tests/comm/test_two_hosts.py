@@ -109,7 +109,8 @@ def test_the_interfaces_count_the_bytes_that_the_counter_predicts(speedup, tmp_p
     """Headers and acknowledgments add up to 7 % if packets are cut at the interface's MTU."""
     if why := refused():
         pytest.skip(why)
-    layout, call = NodeLayout.of_sizes([2, 2]), Call("allreduce", 25 << 18, 4)
+    layout = NodeLayout.of_sizes([2, 2])
+    call = Call("allreduce", 25 << 18, 4)
     algorithm = cost_model.choose_for(call, table.WorldShape.of(layout), cost_model.Constants())
     program = tmp_path / "program.py"
     program.write_text(COUNTING)
@@ -148,7 +149,8 @@ def struck(tmp_path, epochs, stall_s=4, **how):
     """Training across two hosts, struck after its first checkpoint; returns exit code and stderr."""
     if why := refused():
         pytest.skip(why)
-    sign, run_folder = tmp_path / "now", tmp_path / "run"
+    sign = tmp_path / "now"
+    run_folder = tmp_path / "run"
     flags = [
         "--hidden",
         "64",

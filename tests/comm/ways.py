@@ -10,7 +10,8 @@ def made_up_trials(monkeypatch, gbit=10.0, eager=1.0, connections=1.0, coded=1.0
 
     Returns the list of the ways that are timed on rank 0.
     """
-    timed, turn_s = [], links.Links._turn_s
+    timed = []
+    turn_s = links.Links._turn_s
 
     def made_up(self, way, rail_bytes, turns):
         turn_s(self, way, rail_bytes, turns)

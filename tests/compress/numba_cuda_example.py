@@ -36,7 +36,8 @@ class View(NamedTuple):
 
 def bridge_simulator():
     simulated = importlib.import_module("numba.cuda.simulator.kernel").FakeCUDAKernel
-    configure, one_launch = simulated.__getitem__, threading.Lock()
+    configure = simulated.__getitem__
+    one_launch = threading.Lock()
 
     def as_cuda_array(array, sync=True):
         assert not sync, "the host would wait for the stream"
@@ -58,7 +59,8 @@ def bridge_simulator():
 
         return launch
 
-    cuda.as_cuda_array, simulated.__getitem__ = as_cuda_array, configured
+    cuda.as_cuda_array = as_cuda_array
+    simulated.__getitem__ = configured
     cuda.external_stream = lambda address: ("external", address)
 
 
@@ -70,7 +72,8 @@ make = example["make"]
 
 def check_against_oracle(x):
     """Return the decoded x, after comparing the payload and the decoded values with the oracle's."""
-    codec, on_device = make(), cupy.asarray(x)
+    codec = make()
+    on_device = cupy.asarray(x)
     payload, _ = codec.encode(on_device, codec.init(on_device))
     decoded = codec.decode(payload, x.size).get()
     expected, _ = two_bits.encode(x, None)
@@ -83,7 +86,8 @@ def check_against_oracle(x):
 
 
 def check_laws():
-    codec, rng = make(), np.random.default_rng(0)
+    codec = make()
+    rng = np.random.default_rng(0)
     for n in (0, 1, 63, 256, 257, 600):
         x = rng.standard_t(3, n).astype(np.float32)
         decoded = check_against_oracle(x)
@@ -105,7 +109,8 @@ def check_laws():
 
 def check_compiles():
     types = importlib.import_module("numba.cuda.types")
-    floats, octets = types.float32[::1], types.uint8[::1]
+    floats = types.float32[::1]
+    octets = types.uint8[::1]
     signatures = {"encode_kernel": (floats, octets, floats), "add_kernel": (floats, floats, octets, types.float32)}
     for name, signature in signatures.items():
         for capability in ((7, 5), (9, 0)):

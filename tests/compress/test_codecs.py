@@ -78,7 +78,8 @@ def test_constant_tensors_stay_finite_and_zeros_stay_zero(name, fill):
 def test_the_residual_keeps_the_encoding_error(name):
     codec = EVERYWHERE[name]
     for n in MORE_SIZES:
-        x, memory = data(n), data(n, 1) / 4
+        x = data(n)
+        memory = data(n, 1) / 4
         total = x + memory
         payload, _ = encode_keeping(codec, x, memory, codec.init(x))
         np.testing.assert_allclose(codec.decode(payload, n).astype(np.float64) + memory, total, rtol=1e-5, atol=1e-6)
@@ -86,7 +87,8 @@ def test_the_residual_keeps_the_encoding_error(name):
 
 @pytest.mark.parametrize("name", EVERYWHERE)
 def test_payloads_are_as_long_as_promised_whatever_the_values(name):
-    codec, n = EVERYWHERE[name], 60_000
+    codec = EVERYWHERE[name]
+    n = 60_000
     scales = 4 * -(-n // 256)
     promised = {
         "bf16": 2 * n,
@@ -108,7 +110,8 @@ def test_payloads_are_as_long_as_promised_whatever_the_values(name):
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("name", [name for name in EVERYWHERE if "random_k" not in name])
 def test_a_nan_is_not_lost(name):
-    codec, x = EVERYWHERE[name], data(5000)
+    codec = EVERYWHERE[name]
+    x = data(5000)
     x[1234] = np.nan
     payload, _ = codec.encode(x, codec.init(x))
     assert np.isnan(codec.decode(payload, x.size)[1234])
@@ -125,8 +128,10 @@ def test_top_k_equals_the_sorted_choice_and_ties_go_to_the_lowest_index():
 
 
 def test_random_k_takes_other_blocks_each_time_and_the_same_on_all_ranks():
-    codec, x = random_k.random_k(0.1, seed=7), data(60_000)
-    state, seen = codec.init(x), set()
+    codec = random_k.random_k(0.1, seed=7)
+    x = data(60_000)
+    state = codec.init(x)
+    seen = set()
     for _ in range(60):
         payload, state = codec.encode(x, state)
         again, _ = random_k.random_k(0.1, seed=7).encode(x, state - 1)
@@ -153,7 +158,8 @@ def test_the_sum_of_payloads_decodes_to_the_sum_of_decodes(name):
 
 def test_a_codec_of_ones_own_needs_two_functions():
     own = Codec("halves", lambda x, state: ((x[::2].copy(),), state), lambda payload, n: np.repeat(payload[0], 2)[:n])
-    x, memory = data(101), np.zeros(101, np.float32)
+    x = data(101)
+    memory = np.zeros(101, np.float32)
     payload, _ = encode_keeping(own, x, memory, own.init(x))
     np.testing.assert_allclose(own.decode(payload, 101) + memory, x, atol=1e-6)
 
@@ -163,7 +169,8 @@ WHOLE = Codec("integers", lambda x, state: ((np.trunc(x),), state + 1), lambda p
 
 def test_a_custom_codec_adds_the_residual_once_and_keeps_the_exact_error():
     """Three arrays, by hand, in numbers that f32 has: truncated are 1.75, -0.75 and 2.25, then what these leave and more."""
-    memory, state = np.float32([0.5, -0.25, -0.75]), 0
+    memory = np.float32([0.5, -0.25, -0.75])
+    state = 0
     for x, sent, left in (
         ([1.25, -0.5, 3.0], [1, 0, 2], [0.75, -0.75, 0.25]),
         ([0.5, -0.5, 0.5], [1, -1, 0], [0.25, -0.25, 0.75]),
@@ -205,7 +212,8 @@ COUNTS = [
 
 @pytest.mark.parametrize("n, ratio, kept", COUNTS)
 def test_top_k_keeps_the_nearest_whole_number_and_one_at_least(n, ratio, kept):
-    x, memory = np.arange(1.0, n + 1, dtype=np.float32), np.zeros(n, np.float32)
+    x = np.arange(1.0, n + 1, dtype=np.float32)
+    memory = np.zeros(n, np.float32)
     codec = top_k.top_k(ratio)
     for payload in (codec.encode(x, None)[0], encode_keeping(codec, x, memory, None)[0]):
         assert {part.size for part in payload} == {kept}

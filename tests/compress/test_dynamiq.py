@@ -34,7 +34,8 @@ def test_each_bit_lowers_the_error_and_five_bits_are_far_better_than_int4():
 
 @pytest.mark.parametrize("planes", [8, 9, 14, 19, 31, 32, 40])
 def test_no_other_widths_have_a_smaller_predicted_error(planes):
-    tops, shares = np.float32([1, 0, 30, 0.2, 1, np.nan]), np.full((6, 16), 255, np.uint8)
+    tops = np.float32([1, 0, 30, 0.2, 1, np.nan])
+    shares = np.full((6, 16), 255, np.uint8)
     shares[2, 1:] = 9
     squares = (tops.astype(np.float64) ** 2 * (shares.astype(np.float64) ** 2).sum(1))[[0, 2, 3, 4]]
     candidates = np.array([widths for widths in itertools.product(range(2, 9), repeat=4) if sum(widths) <= planes])
@@ -47,7 +48,8 @@ def test_no_other_widths_have_a_smaller_predicted_error(planes):
 
 def test_zeros_stay_zeros_and_a_small_block_beside_large_ones_keeps_its_largest_values():
     x = uneven(0, 8)
-    x[::3], x[:256] = 0, 0
+    x[::3] = 0
+    x[:256] = 0
     x[256:512] *= np.float32(1e-12)
     y = decoded(dynamiq.dynamiq(3), x)
     assert not y[x == 0].any()

@@ -19,7 +19,8 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(importlib.util.find_spec("numba_cuda") is None, reason="numba-cuda is not installed"),
 ]
-EXAMPLE, ORACLE = Path(__file__).with_name("numba_cuda_example.py"), Path(__file__).with_name("two_bits.py")
+EXAMPLE = Path(__file__).with_name("numba_cuda_example.py")
+ORACLE = Path(__file__).with_name("two_bits.py")
 
 
 def variables(simulated):

@@ -47,7 +47,8 @@ def test_a_sleeping_reader_does_not_block_a_program():
 
 
 def test_ranks_as_threads_leave_the_output_as_it_was():
-    begun, ended = threading.Barrier(2), threading.Event()
+    begun = threading.Barrier(2)
+    ended = threading.Event()
 
     def one(rank):
         if rank:
@@ -60,7 +61,8 @@ def test_ranks_as_threads_leave_the_output_as_it_was():
                 time.sleep(0.05)
         ended.set()
 
-    before, threads = sys.stdout, [threading.Thread(target=one, args=(rank,)) for rank in (0, 1)]
+    before = sys.stdout
+    threads = [threading.Thread(target=one, args=(rank,)) for rank in (0, 1)]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -11,7 +11,9 @@ import pytest
 from hpcai import coupling
 from tests import command
 
-PROGRAMS, INCLUDE, MPICC = Path(__file__).parent / "programs", Path(coupling.__file__).parent, command.MPIRUN.with_name("mpicc")
+PROGRAMS = Path(__file__).parent / "programs"
+INCLUDE = Path(coupling.__file__).parent
+MPICC = command.MPIRUN.with_name("mpicc")
 STRICT = ("-Wall", "-Wextra", "-Werror", "-pedantic")
 ULFM = ("--with-ft", "ulfm", "--prtemca", "state_base_recoverable", "1")
 

@@ -21,7 +21,9 @@ def hello(start, count, shape=(4, 6), name=b"u", role=protocol.OBSERVATION, fort
 
 
 def test_equal_blocks_are_sent_by_the_first_rank_that_has_them():
-    left, right, empty = hello((0, 0), (4, 2)), hello((0, 2), (4, 4)), hello((0, 0), (0, 6))
+    left = hello((0, 0), (4, 2))
+    right = hello((0, 2), (4, 4))
+    empty = hello((0, 0), (0, 6))
     group = layout.of_hellos([empty, left, right, left], "the group")
     assert group.boxes == [[None], [np.s_[0:4, 0:2]], [np.s_[0:4, 2:6]], [None]]
 
@@ -58,7 +60,8 @@ def header(tmp_path_factory):
     """Functions of hpcai.h, compiled as for a solver that promises to have no NaN."""
     if not MPICC.exists():
         pytest.skip("needs mpicc beside this Python")
-    library, flags = tmp_path_factory.mktemp("header") / "header.so", ("-O2", "-ffinite-math-only", "-shared", "-fPIC")
+    library = tmp_path_factory.mktemp("header") / "header.so"
+    flags = ("-O2", "-ffinite-math-only", "-shared", "-fPIC")
     subprocess.run([MPICC, *flags, f"-I{INCLUDE}", "-x", "c", "-", "-o", library], input=WRAPPERS.encode(), check=True)
     return ctypes.CDLL(str(library))
 

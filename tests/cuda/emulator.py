@@ -26,7 +26,8 @@ import numpy as np
 from tests.cuda import pages
 
 ROOT = Path(__file__).parents[2]
-CUDA, INCLUDE = ROOT / "kernels/cuda", ROOT / "kernels/include"
+CUDA = ROOT / "kernels/cuda"
+INCLUDE = ROOT / "kernels/include"
 HEADER = Path(__file__).with_name("emulator.hpp")
 KEPT = ROOT / "build/emulated"
 COMPILER = shutil.which(os.environ.get("CXX", "c++"))
@@ -81,7 +82,8 @@ class Module:
     """Kernels by name; see `compiled`."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self._library = path, ctypes.CDLL(str(path))
+        self.path = path
+        self._library = ctypes.CDLL(str(path))
         self._launch = self._library.emulated_launch
         self._launch.restype = ctypes.c_char_p
         self.kernels: dict[str, Kernel] = {}

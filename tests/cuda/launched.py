@@ -74,12 +74,14 @@ def assert_same(xp, operation, arguments, written, exact=False, loose=1e-5):
     """Call an operation on both; `written` are the places of arguments that it writes."""
     for device_arrays in placements(xp, arguments):
         here = [x.copy() if isinstance(x, np.ndarray) else x for x in arguments]
-        actual, expected = operation(*device_arrays), operation(*here)
+        actual = operation(*device_arrays)
+        expected = operation(*here)
         results = [(device_arrays[at], here[at]) for at in written]
         if isinstance(expected, (tuple, float)):
             results += zip(*(x if isinstance(x, tuple) else (x,) for x in (actual, expected)), strict=True)
         for a, b in results:
-            a, b = devices.off(a), np.asarray(b)
+            a = devices.off(a)
+            b = np.asarray(b)
             if exact:
                 np.testing.assert_array_equal(a, b)
             else:

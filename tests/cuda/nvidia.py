@@ -66,7 +66,8 @@ def _nvrtc(volta: bool) -> ctypes.CDLL:
 
 def _compiled(file: str, target: str) -> tuple[str, str]:
     """PTX, and what was said about the machine code if the target is a real architecture."""
-    nvrtc, program = _nvrtc(target.endswith("_70")), ctypes.c_void_p()
+    nvrtc = _nvrtc(target.endswith("_70"))
+    program = ctypes.c_void_p()
     options = [option.encode() for option in (*compiled.options(file), f"-arch={target}", "--ptxas-options=-v")]
     nvrtc.nvrtcCreateProgram(ctypes.byref(program), (CUDA / file).read_bytes(), file.encode(), 0, None, None)
     failed = nvrtc.nvrtcCompileProgram(program, len(options), (ctypes.c_char_p * len(options))(*options))

@@ -9,7 +9,8 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-CLOSED, OPEN = 0, mmap.PROT_READ | mmap.PROT_WRITE
+CLOSED = 0
+OPEN = mmap.PROT_READ | mmap.PROT_WRITE
 GUARD_BYTES = 16 * mmap.PAGESIZE
 MAP_FIXED = 0x10
 

@@ -47,7 +47,9 @@ def test_rows(xp, shape, half):
     rows, columns = shape
     x, dy = (normal(*shape, seed=seed).astype(half) for seed in range(2))
     weight, bias = (normal(columns, seed=seed).astype(half) for seed in (2, 3))
-    mean, inverse, sums = normal(rows, seed=4), abs(normal(rows, seed=5)), normal(columns)
+    mean = normal(rows, seed=4)
+    inverse = abs(normal(rows, seed=5))
+    sums = normal(columns)
     assert_rounded(xp, ops.add_into, [x, x, dy], [0])
     assert_rounded(xp, ops.relu_into, [dy, x], [0])
     assert_rounded(xp, ops.relu_backward_into, [x, dy, x], [0])
@@ -71,11 +73,15 @@ def test_rows(xp, shape, half):
 def test_embeddings_and_cross_entropy(xp, shape, half):
     rows, columns = shape
     rng = np.random.default_rng(2)
-    x, table, positions = normal(*shape).astype(half), normal(9, columns), normal(4, columns)
-    tokens, labels = rng.integers(0, 14, rows), rng.integers(0, columns, rows)
+    x = normal(*shape).astype(half)
+    table = normal(9, columns)
+    positions = normal(4, columns)
+    tokens = rng.integers(0, 14, rows)
+    labels = rng.integers(0, columns, rows)
     assert_rounded(xp, ops.embed_into, [x, tokens, table.astype(half), 3, positions.astype(half)], [0])
     assert_rounded(xp, ops.embed_gradients_into, [table, positions, x, tokens, 3], [0, 1])
-    sums, top = np.linspace(1, 2, rows), x.astype(np.float32).max(1)
+    sums = np.linspace(1, 2, rows)
+    top = x.astype(np.float32).max(1)
     assert_rounded(xp, ops.softmax_cross_entropy_into, [x, x, labels, 0.5], [0])
     assert_rounded(xp, ops.row_max_into, [top + 1, x], [0])
     assert_rounded(xp, ops.exponentials_into, [x, sums, sums, x, top, labels + 2, 3], [0, 1, 2])
@@ -86,7 +92,8 @@ def test_embeddings_and_cross_entropy(xp, shape, half):
 def test_more_rows_than_parts_hold_and_more_tokens_than_are_counted(xp, monkeypatch):
     monkeypatch.setattr(layer_launches, "MAX_PARTS", 2)
     monkeypatch.setattr(layer_launches, "MAX_COUNTED_TOKENS", 100)
-    dy, tokens = normal(301, 5), np.random.default_rng(0).integers(0, 9, 301)
+    dy = normal(301, 5)
+    tokens = np.random.default_rng(0).integers(0, 9, 301)
     assert_same(xp, ops.column_sums_into, [normal(5), dy], [0])
     assert_same(xp, ops.embed_gradients_into, [normal(9, 5), None, dy, tokens, 0], [0], exact=True)
 
@@ -94,7 +101,8 @@ def test_more_rows_than_parts_hold_and_more_tokens_than_are_counted(xp, monkeypa
 def test_sums_of_columns_on_two_streams_have_the_bits_of_one_stream(xp):
     x = xp.asarray(normal(700, 130))
     expected = ops.column_sums_into(xp.empty(130, np.float32), x).get()
-    streams, results = [xp.cuda.Stream(non_blocking=True) for _ in range(2)], []
+    streams = [xp.cuda.Stream(non_blocking=True) for _ in range(2)]
+    results = []
     for stream in streams * 2:
         with stream:
             results.append(ops.column_sums_into(xp.empty(130, np.float32), x))

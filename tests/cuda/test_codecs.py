@@ -30,10 +30,13 @@ def test_encode_and_decode(kernels, form, with_memory, key):
         x = placed(values(kind, n), offset)
         memory = placed(values("normal", n, 1) * np.float32(0.1), offset) if with_memory else None
         kept = None if memory is None else memory.copy()
-        scales, packed = np.empty(blocks.block_count(n), np.float32), np.empty(blocks.packed_bytes(n, form), np.uint8)
+        scales = np.empty(blocks.block_count(n), np.float32)
+        packed = np.empty(blocks.packed_bytes(n, form), np.uint8)
         count = codecs.encode_blocks_into(scales, packed, x, form, kept, key)
 
-        got, bytes_, bad = placed(scales * 0, offset), placed(packed * 0, offset), np.zeros(1, np.uint32)
+        got = placed(scales * 0, offset)
+        bytes_ = placed(packed * 0, offset)
+        bad = np.zeros(1, np.uint32)
         arguments = [x, 0 if memory is None else memory, n, got, bytes_, key is not None, np.uint32(key or 0), bad]
         kernels.launch(f"encode_{form}", grid, block, arguments, seed=seed)
         np.testing.assert_array_equal(got, scales)

@@ -34,7 +34,8 @@ def addresses(rows: np.ndarray) -> np.ndarray:
 @pytest.mark.parametrize("name", DTYPES)
 def test_fold_pair(kernels, name):
     for (code, op), (n, offset, grid, block, seed) in itertools.product(enumerate(("sum", "max", "min", "prod")), shapes()):
-        left, right = placed(hard(name, n, 1), offset), placed(hard(name, n, 2), offset * (1 + code % 2))
+        left = placed(hard(name, n, 1), offset)
+        right = placed(hard(name, n, 2), offset * (1 + code % 2))
         divisor = 3 if op == "sum" else 1
         expected = layers.divide_into(layers.fold_into(left.astype(accumulation_dtype(left.dtype)), right, op), divisor)
         out = right if seed % 2 else left
@@ -55,7 +56,9 @@ def test_copy_spans(kernels):
 
 @pytest.mark.parametrize("name", ["f16", "bf16"])
 def test_spans_are_widened_and_narrowed(kernels, name):
-    x, half, wide = hard("f32", 100, 3), np.zeros(100, DTYPES[name]), np.zeros(100, np.float32)
+    x = hard("f32", 100, 3)
+    half = np.zeros(100, DTYPES[name])
+    wide = np.zeros(100, np.float32)
     kernels.launch(f"narrow_spans_{name}", 1, 32, [half, x, np.array([[2, 0, 280], [150, 280, 12]], np.int64), 2, 32])
     expected = np.zeros_like(half)
     expected[1:71], expected[75:78] = x[:70].astype(half.dtype), x[70:73].astype(half.dtype)

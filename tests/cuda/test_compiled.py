@@ -41,7 +41,8 @@ def test_a_cached_binary_is_reused_until_a_header_changes(module, monkeypatch, t
 
 
 def test_threads_that_keep_the_same_binary_do_not_disturb_each_other(monkeypatch, tmp_path):
-    write, both = Path.write_bytes, threading.Barrier(2, timeout=60)
+    write = Path.write_bytes
+    both = threading.Barrier(2, timeout=60)
 
     def together(path, binary):
         write(path, binary)

@@ -50,7 +50,8 @@ def module():
 
 
 def test_a_missing_barrier_shows(module):
-    x, out = np.arange(64, dtype=np.int32), np.zeros(64, np.int32)
+    x = np.arange(64, dtype=np.int32)
+    out = np.zeros(64, np.int32)
     module.launch("turned", 1, 64, [out, x, True])
     assert out.tolist() == x[::-1].tolist()
     for seed in range(3):
@@ -81,7 +82,8 @@ def test_blocks_and_atomic_operations(module):
 
 
 def test_a_load_of_16_bytes_at_a_wrong_address_is_named(module):
-    x, out = np.arange(12, dtype=np.int32), np.zeros(1, np.int32)
+    x = np.arange(12, dtype=np.int32)
+    out = np.zeros(1, np.int32)
     begin = -x.ctypes.data % 16 // 4
     module.launch("four", 1, 1, [out, x[begin:]])
     assert out[0] == begin + 3

@@ -15,7 +15,8 @@ from tests.cuda.launched import needs_compiler, placed, shapes
 from tests.ops.test_native import assert_same, hard
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
-OPS, HALVES = ("sum", "max", "min", "prod"), ("f16", "bf16")
+OPS = ("sum", "max", "min", "prod")
+HALVES = ("f16", "bf16")
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +28,8 @@ def kernels():
 def test_fold(kernels, name):
     wide = accumulation_dtype(DTYPES[name])
     for (code, op), (n, offset, grid, block, seed) in itertools.product(enumerate(OPS), shapes()):
-        x, acc = placed(hard(name, n, 1), offset), placed(hard(name, n, 2).astype(wide), offset)
+        x = placed(hard(name, n, 1), offset)
+        acc = placed(hard(name, n, 2).astype(wide), offset)
         expected = layers.fold_into(acc.copy(), x, op)
         kernels.launch(f"fold_{name}", grid, block, [acc, x, n, np.int32(code)], seed=seed)
         assert_same(acc, expected)
@@ -40,12 +42,15 @@ def test_fold_ranks(kernels, name):
     """
     for (code, op), ranks, (n, offset, grid, block, seed) in itertools.product(enumerate(OPS), (2, 3), shapes()):
         xs = [placed(hard(name, n, rank), offset * (1 + rank % 2)) for rank in range(ranks)]
-        start, stop, divisor = n // 5, n - n // 7, 1 + seed % 2 * 2
+        start = n // 5
+        stop = n - n // 7
+        divisor = 1 + seed % 2 * 2
         acc = xs[0].astype(accumulation_dtype(xs[0].dtype))
         for x in xs[1:]:
             layers.fold_into(acc, x, op)
         layers.divide_into(acc, divisor)
-        expectations, written = [x.copy() for x in xs], ranks - seed % 2
+        expectations = [x.copy() for x in xs]
+        written = ranks - seed % 2
         for expected in expectations[:written]:
             expected[start:stop] = acc[start:stop].astype(expected.dtype)
         places = np.array([x.__array_interface__["data"][0] for x in xs], np.uint64)
@@ -67,8 +72,10 @@ def test_divide(kernels, name):
 @pytest.mark.parametrize("name", HALVES)
 def test_casts(kernels, name):
     for n, offset, grid, block, seed in shapes():
-        x, memory = placed(hard("f32", n, 5), offset), placed(hard("f32", n, 6), offset)
-        half, wide = placed(np.zeros(n, DTYPES[name]), offset), placed(np.zeros(n, np.float32), offset)
+        x = placed(hard("f32", n, 5), offset)
+        memory = placed(hard("f32", n, 6), offset)
+        half = placed(np.zeros(n, DTYPES[name]), offset)
+        wide = placed(np.zeros(n, np.float32), offset)
         kernels.launch(f"narrow_{name}", grid, block, [half, x, n], seed=seed)
         assert_same(half, x.astype(half.dtype))
         kernels.launch(f"widen_{name}", grid, block, [wide, half, n], seed=seed)
@@ -87,7 +94,8 @@ def test_casts(kernels, name):
 @pytest.mark.parametrize("name", HALVES)
 def test_every_16_bit_value_widens_and_comes_back(kernels, name):
     every = np.arange(1 << 16, dtype=np.uint16).view(DTYPES[name])
-    wide, back = np.zeros(1 << 16, np.float32), np.zeros_like(every)
+    wide = np.zeros(1 << 16, np.float32)
+    back = np.zeros_like(every)
     kernels.launch(f"widen_{name}", 8, 256, [wide, every, every.size])
     kernels.launch(f"narrow_{name}", 8, 256, [back, wide, every.size])
     assert_same(wide, every.astype(np.float32))

@@ -17,7 +17,8 @@ from tests.cuda.launched import needs_compiler
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 F32 = np.dtype(np.float32)
 HALVES = pytest.mark.parametrize("dtype", [DTYPES["bf16"], DTYPES["f16"]], ids=str)
-MARGIN, MARK = 16, 0xA5
+MARGIN = 16
+MARK = 0xA5
 
 
 def normal(*shape, seed=0):
@@ -33,7 +34,8 @@ def on_gpu(xp, operation, arguments, place):
 
     place: arrays "begin" or "end" at a guard page, or lie "unaligned", one element behind a multiple of 16 bytes.
     """
-    moved, memories = list(arguments), {}
+    moved = list(arguments)
+    memories = {}
     with devices.guarded("begin" if place == "begin" else "end"):
         for i, x in enumerate(arguments):
             if isinstance(x, np.ndarray):
@@ -99,7 +101,8 @@ FIELDS = [
 
 @pytest.mark.parametrize(("shape", "kernel", "pad", "stride"), FIELDS)
 def test_im2col_and_col2im_have_the_bits_of_the_cpu(xp, shape, kernel, pad, stride):
-    x, (h, w) = normal(*shape), sides(shape, kernel, pad, stride)
+    x = normal(*shape)
+    (h, w) = sides(shape, kernel, pad, stride)
     x.reshape(-1)[:1] = np.nan
     cols = normal(len(x) * h * w, kernel * kernel * shape[3])
     check(xp, ops.im2col_into, cols, x, kernel, pad, stride, reference=layers.im2col_into)
@@ -108,8 +111,10 @@ def test_im2col_and_col2im_have_the_bits_of_the_cpu(xp, shape, kernel, pad, stri
 
 
 def check_convolution(xp, shape, outputs, kernel, pad, stride, groups, pool=1, dtype=F32):
-    x, (h, w) = normal(*shape).astype(dtype), sides(shape, kernel, pad, stride)
-    weight, bias = normal(kernel * kernel * shape[3] // groups, outputs).astype(dtype), normal(outputs).astype(dtype)
+    x = normal(*shape).astype(dtype)
+    (h, w) = sides(shape, kernel, pad, stride)
+    weight = normal(kernel * kernel * shape[3] // groups, outputs).astype(dtype)
+    bias = normal(outputs).astype(dtype)
     dy = normal(len(x), h // pool, w // pool, outputs, seed=1).astype(dtype)
     winner = garbage(*dy.shape, dtype=np.uint8) if pool > 1 else None
     sizes = kernel, pad, stride, groups, pool
@@ -159,12 +164,14 @@ def test_pooling_with_ties_and_nans(xp, shape, size):
 
 
 def test_the_first_of_equal_values_wins_as_in_the_reference(xp):
-    x, out = np.rint(normal(2, 6, 6, 4)), garbage(2, 2, 2, 4)
+    x = np.rint(normal(2, 6, 6, 4))
+    out = garbage(2, 2, 2, 4)
     check(xp, ops.max_pool_into, out, out.astype(np.uint8), x, 3, reference=layers.max_pool_into)
 
 
 def check_norm(xp, x, groups, tolerance=1e-5):
-    n, c = len(x), x.shape[3]
+    n = len(x)
+    c = x.shape[3]
     dy, weight, bias = (normal(*shape, seed=seed).astype(x.dtype) for seed, shape in enumerate((x.shape, (c,), (c,)), 1))
 
     def checked(name, *arguments):
@@ -199,7 +206,8 @@ def test_group_norm_survives_a_large_mean_and_keeps_a_nan_in_its_group(xp):
 
 
 def test_the_norm_of_an_image_has_the_same_bits_in_any_batch(xp):
-    x, weight = normal(3, 13, 11, 8), normal(8)
+    x = normal(3, 13, 11, 8)
+    weight = normal(8)
 
     def normalized(x, place):
         moments = garbage(len(x), 8)

@@ -17,7 +17,8 @@ pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning
 @pytest.mark.parametrize("kind", KINDS)
 def test_lanes(xp, kind):
     for n in (1, 255, 1000, 2305):
-        x, memory = values(kind, n), values("normal", n, 1)
+        x = values(kind, n)
+        memory = values("normal", n, 1)
         tops = np.empty(block_count(n), np.float32)
         assert_same(xp, integers.block_tops_into, [tops, x, memory], [0, 2], exact=True)
         scales = integers.block_tops_into(tops, x, memory) / np.float32(60)
@@ -29,6 +30,7 @@ def test_lanes(xp, kind):
 
 def test_fixed_point(xp):
     for n in (1, 33, 2305):
-        x, sums = values("normal", n), np.random.default_rng(n).integers(-(2**60), 2**60, n)
+        x = values("normal", n)
+        sums = np.random.default_rng(n).integers(-(2**60), 2**60, n)
         assert_same(xp, integers.add_fixed_into, [sums, x, -40], [0], exact=True)
         assert_same(xp, integers.from_fixed_into, [x, sums, -40], [0], exact=True)

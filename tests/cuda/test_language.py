@@ -43,8 +43,11 @@ def test_spans_are_those_of_the_packing(xp, context, length):
 
 @pytest.mark.parametrize(("context", "length", "width"), [(1, 2, 1), (9, 3, 5), (40, 15, 132)])
 def test_embedded_positions_begin_anew_in_each_sequence(xp, context, length, width):
-    spans, tokens = spans_of(3, context, length), np.arange(3 * context) % 7
-    y, table, positions = normal(3 * context, width), normal(5, width, seed=1), normal(context, width, seed=2)
+    spans = spans_of(3, context, length)
+    tokens = np.arange(3 * context) % 7
+    y = normal(3 * context, width)
+    table = normal(5, width, seed=1)
+    positions = normal(context, width, seed=2)
     assert_same(xp, ops.embed_into, [y, tokens, table, 1, positions, spans], [0], exact=True)
     assert_same(xp, ops.embed_gradients_into, [table, positions, y, tokens, 1, spans], [0, 1])
 
@@ -52,7 +55,8 @@ def test_embedded_positions_begin_anew_in_each_sequence(xp, context, length, wid
 @pytest.mark.parametrize("library", ["numpy", "cupy"])
 def test_rows_with_negative_labels_do_not_count(library):
     def evaluated(xp, logits, labels):
-        dy, (sums, picked) = xp.empty_like(logits), xp.empty((2, len(logits)))
+        dy = xp.empty_like(logits)
+        (sums, picked) = xp.empty((2, len(logits)))
         ops.exponentials_into(dy, sums, picked, logits, ops.row_max_into(xp.empty(len(logits), np.float32), logits), labels)
         ops.cross_entropy_backward_into(dy, sums, labels, 0, 0.5)
         return devices.off((dy, *ops.cross_entropy_totals(sums, picked)))
@@ -71,9 +75,12 @@ def test_rows_with_negative_labels_do_not_count(library):
     [(1, 1, 1, 0), (5, 2, 3, 2), (33, 1, 16, 0), (40, 2, 24, 9), (70, 1, 64, 0), (9, 1, 100, 0), (3, 1, 260, 2)],
 )
 def test_attention(xp, context, heads, width, length):
-    rows, spans = 2 * context, spans_of(2, context, length)
-    x, dy = normal(rows, 3 * heads * width), normal(rows, heads * width, seed=1)
-    y, norms = np.zeros_like(dy), np.zeros((2, heads, context), np.float32)
+    rows = 2 * context
+    spans = spans_of(2, context, length)
+    x = normal(rows, 3 * heads * width)
+    dy = normal(rows, heads * width, seed=1)
+    y = np.zeros_like(dy)
+    norms = np.zeros((2, heads, context), np.float32)
     assert_same(xp, ops.attention_into, [y, norms, x, heads, spans], [0, 1])
     ops.attention_into(y, norms, x, heads, spans)
     assert_same(xp, ops.attention_backward_into, [x * 0, dy, y, norms, x, heads, spans], [0])
@@ -94,9 +101,12 @@ def test_attention(xp, context, heads, width, length):
     ],
 )
 def test_grouped_attention(xp, windows, context, kv_heads, group, width, length, window, cap):
-    rows, heads = windows * context, kv_heads * group
-    x, dy = normal(rows, kv_heads, group + 2, width), normal(rows, heads * width, seed=1)
-    y, norms = np.zeros_like(dy), np.zeros((windows, heads, context), np.float32)
+    rows = windows * context
+    heads = kv_heads * group
+    x = normal(rows, kv_heads, group + 2, width)
+    dy = normal(rows, heads * width, seed=1)
+    y = np.zeros_like(dy)
+    norms = np.zeros((windows, heads, context), np.float32)
     settings = spans_of(windows, context, length), window, cap
     assert_same(xp, ops.gqa_into, [y, norms, x, *settings], [0, 1])
     ops.gqa_into(y, norms, x, *settings)
@@ -106,7 +116,8 @@ def test_grouped_attention(xp, windows, context, kv_heads, group, width, length,
 @pytest.mark.parametrize("packed", [False, True])
 def test_attention_skips_the_tiles_that_no_query_of_a_block_sees(packed):
     """A tile that is read spreads its NaN, since 0 times NaN is NaN."""
-    xp, context = devices.library("cupy"), 128
+    xp = devices.library("cupy")
+    context = 128
     x = normal(context, 1, 3, 4)
     x[:50, :, -1] = np.nan
     target = np.where(np.arange(context) == 59, END, 7)[None]
@@ -117,7 +128,8 @@ def test_attention_skips_the_tiles_that_no_query_of_a_block_sees(packed):
 
 @pytest.mark.parametrize("shape", [(1, 1), (3, 5), (7, 128), (2, 1030)])
 def test_gates_scales_and_caps(xp, shape):
-    x, dy = 4 * normal(shape[0], 2 * shape[1]), normal(*shape, seed=1)
+    x = 4 * normal(shape[0], 2 * shape[1])
+    dy = normal(*shape, seed=1)
     x[0, 0] = -200
     for gelu in (False, True):
         assert_same(xp, ops.gate_into, [dy, x, gelu], [0])
@@ -131,7 +143,9 @@ def test_gates_scales_and_caps(xp, shape):
     ("kv_heads", "members", "width", "half"), [(1, 3, 2, 1), (2, 5, 41, 19), (3, 4, 16, 4), (5, 3, 256, 128)]
 )
 def test_rotations_have_the_same_bits(xp, kv_heads, members, width, half):
-    x, cos, sin = normal(10, kv_heads, members, width), normal(5, half), normal(5, half, seed=1)
+    x = normal(10, kv_heads, members, width)
+    cos = normal(5, half)
+    sin = normal(5, half, seed=1)
     for spans, back in [(None, False), (spans_of(2, 5, 2), True)]:
         assert_same(xp, ops.rotate_into, [x * 0, x, cos, sin, spans, 0.7, back], [0], exact=True)
     in_place = xp.asarray(x)
@@ -141,8 +155,11 @@ def test_rotations_have_the_same_bits(xp, kv_heads, members, width, half):
 
 @pytest.mark.parametrize("shape", [(1, 1, 3, 1), (35, 2, 4, 5), (3, 1, 5, 260), (0, 1, 3, 4)])
 def test_norms_of_heads(xp, shape):
-    x, dy = normal(*shape), normal(*shape, seed=1)
-    query, key, inverse = normal(shape[3], seed=2), normal(shape[3], seed=3), abs(normal(*shape[:3], seed=4))
+    x = normal(*shape)
+    dy = normal(*shape, seed=1)
+    query = normal(shape[3], seed=2)
+    key = normal(shape[3], seed=3)
+    inverse = abs(normal(*shape[:3], seed=4))
     assert_same(xp, ops.head_norm_into, [dy, inverse, x, query, key, 1.0, 1e-3], [0, 1])
     assert_same(xp, ops.head_norm_backward_into, [x * 0, dy, x, inverse, query, key, 1.0], [0])
     assert_same(xp, ops.head_norm_gradients_into, [query, key, dy, x, inverse], [0, 1])
@@ -164,8 +181,10 @@ def assert_rounded(operation, arguments, written, dtype, loose):
 @HALVES
 @pytest.mark.parametrize("width", [6, 8])
 def test_attention_rounds_16_bit_results_once(dtype, loose, width):
-    x, dy = normal(10, 1, 3, width).astype(dtype), normal(10, width, seed=1).astype(dtype)
-    norms, flat = normal(2, 1, 5), x.reshape(10, -1)
+    x = normal(10, 1, 3, width).astype(dtype)
+    dy = normal(10, width, seed=1).astype(dtype)
+    norms = normal(2, 1, 5)
+    flat = x.reshape(10, -1)
     assert_rounded(ops.attention_into, [dy, norms, flat, 1], [0, 1], dtype, loose)
     assert_rounded(ops.gqa_backward_into, [x, dy, dy, norms + 3, x, spans_of(2, 5, 3), 3, 2.0], [0], dtype, loose)
 
@@ -173,8 +192,11 @@ def test_attention_rounds_16_bit_results_once(dtype, loose, width):
 @HALVES
 def test_other_kernels_round_16_bit_results_once(dtype, loose):
     x, dy = (normal(6, 2, 4, 8, seed=seed).astype(dtype) for seed in range(2))
-    weight, inverse, angles = normal(8).astype(dtype), normal(6, 2, 4), normal(3, 4)
-    wide, narrow = x.reshape(6, 64), dy.reshape(12, 32)[:6]
+    weight = normal(8).astype(dtype)
+    inverse = normal(6, 2, 4)
+    angles = normal(3, 4)
+    wide = x.reshape(6, 64)
+    narrow = dy.reshape(12, 32)[:6]
     for operation, arguments, written in [
         (ops.gate_into, [narrow, wide], [0]),
         (ops.gate_backward_into, [wide, narrow, wide], [0]),

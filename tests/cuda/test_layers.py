@@ -47,8 +47,12 @@ def test_sums_of_squares_do_not_depend_on_blocks_or_alignment(xp, n, monkeypatch
 @pytest.mark.parametrize("shape", SHAPES)
 def test_rows(xp, shape):
     rows, columns = shape
-    x, dy, weight, bias = normal(*shape), normal(*shape, seed=1), normal(columns, seed=2), normal(columns, seed=3)
-    mean, inverse = normal(rows, seed=4), abs(normal(rows, seed=5))
+    x = normal(*shape)
+    dy = normal(*shape, seed=1)
+    weight = normal(columns, seed=2)
+    bias = normal(columns, seed=3)
+    mean = normal(rows, seed=4)
+    inverse = abs(normal(rows, seed=5))
     for by_tanh in (False, True):
         assert_same(xp, ops.bias_gelu_into, [x, dy, bias, by_tanh], [0, 1])
     assert_same(xp, ops.multiply_and_sum_into, [x, dy, bias], [0, 2])
@@ -72,7 +76,8 @@ def test_cross_entropy(xp, shape):
     x[:, columns // 2] = x[:, 0]  # of equal logits the first is the largest
     labels = np.random.default_rng(1).integers(0, columns, rows)
     labels[::3] = x[::3].argmax(1)
-    weights, sums = np.linspace(0.5, 2, columns), np.linspace(1, 2, rows)
+    weights = np.linspace(0.5, 2, columns)
+    sums = np.linspace(1, 2, rows)
     assert_same(xp, ops.softmax_cross_entropy_into, [x + 1, x, labels, 0.5], [0])
     assert_same(xp, ops.weighted_softmax_cross_entropy_into, [x + 1, x, labels, weights, 0.5], [0])
     top = x.max(1)
@@ -84,7 +89,9 @@ def test_cross_entropy(xp, shape):
 def test_embeddings_and_dropout_have_the_same_bits(xp, shape):
     rows, columns = shape
     rng = np.random.default_rng(2)
-    table, positions, tokens = normal(9, columns), normal(4, columns, seed=1), rng.integers(0, 14, rows)
+    table = normal(9, columns)
+    positions = normal(4, columns, seed=1)
+    tokens = rng.integers(0, 14, rows)
     y = normal(rows, columns, seed=2)
     for places in (positions, None):
         assert_same(xp, ops.embed_into, [y, tokens, table, 3, places], [0], exact=True)

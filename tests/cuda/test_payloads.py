@@ -35,7 +35,9 @@ def assert_coded_as_on_the_cpu(xp, codec, x, count):
     scale, residual = np.float32(1 / 3), x[::-1] * np.float32(0.01)  # constant blocks stay equal, and so tie
     residual[x == 0] = 0
     chunks = [owned_chunk(x.size, count, row) for row in range(count)]
-    own, kept, out = xp.asarray(x), xp.asarray(residual), xp.empty(x.size, np.float32)
+    own = xp.asarray(x)
+    kept = xp.asarray(residual)
+    out = xp.empty(x.size, np.float32)
     coder = row_coder_for(codec, own)
     rows = empty_rows(xp, count, max(coder.payload_bytes(chunk.stop - chunk.start) for chunk in chunks))
     coder.encode(rows, own, kept, True, 1 / 3)
@@ -66,7 +68,8 @@ def test_groups_share_their_bits_within_a_span(kind):
 
 def assert_averaged_as_on_the_cpu(xp, codec, n, count):
     payloads = [codec.encode(values("normal", n, row), codec.init(None))[0] for row in range(count)]
-    expected, mean = np.zeros(n, np.float32), xp.empty(n, np.float32)
+    expected = np.zeros(n, np.float32)
+    mean = xp.empty(n, np.float32)
     coder = row_coder_for(codec, mean)
     rows = empty_rows(np, count, coder.payload_bytes(n))
     for row, payload in zip(rows, payloads, strict=True):
@@ -89,8 +92,11 @@ def test_sparse_rows_are_added_in_their_order(xp, n, count):
 
 @pytest.mark.parametrize("n", [1_540, 1_543])
 def test_chunks_are_padded_with_zeros_and_come_back(xp, n):
-    x, chunks = values("normal", n), [slice(0, 512), slice(512, 1024), slice(1024, n)]
-    rows, back, expected = xp.empty((4, 768), np.float32), xp.empty(n, np.float32), np.zeros((4, 768), np.float32)
+    x = values("normal", n)
+    chunks = [slice(0, 512), slice(512, 1024), slice(1024, n)]
+    rows = xp.empty((4, 768), np.float32)
+    back = xp.empty(n, np.float32)
+    expected = np.zeros((4, 768), np.float32)
     for row, chunk in zip(expected, chunks, strict=False):
         row[: x[chunk].size] = x[chunk]
     payload_launches.pad_chunks(rows, xp.asarray(x), chunks)

@@ -50,7 +50,9 @@ def kinds_of(recorded):
 @pytest.mark.parametrize(("factors", "result"), TYPES)
 @pytest.mark.parametrize(("m", "k", "n"), [(5, 7, 3), (1, 4, 6), (6, 1, 2), (3, 5, 1), (3, 0, 2), (0, 3, 2)])
 def test_a_product_with_its_bias_is_rounded_once(xp, factors, result, m, k, n):
-    a, b, bias = integers(factors, m, k), integers(factors, k, n, seed=1), integers(result, n)
+    a = integers(factors, m, k)
+    b = integers(factors, k, n, seed=1)
+    bias = integers(result, n)
     for of_a, of_b in itertools.product(LAYOUTS.values(), repeat=2):
         for shift in (None, bias):
             out = xp.asarray(np.full((m, n), np.nan, DTYPES[result]))
@@ -60,13 +62,16 @@ def test_a_product_with_its_bias_is_rounded_once(xp, factors, result, m, k, n):
 
 
 def test_a_factor_without_contiguous_rows_or_columns_is_copied(xp):
-    a, b = integers("f32", 6, 8), integers("f32", 4, 3)
+    a = integers("f32", 6, 8)
+    b = integers("f32", 4, 3)
     out = ops.matmul_into(xp.empty((3, 3), np.float32), xp.asarray(a)[::2, ::2], xp.asarray(b)[::-1])
     np.testing.assert_array_equal(out.get(), exact(a[::2, ::2], b[::-1]))
 
 
 def test_a_product_is_scaled_and_added_to_some_columns(xp):
-    a, b, before = integers("bf16", 4, 5), integers("bf16", 5, 3), integers("f32", 4, 8)
+    a = integers("bf16", 4, 5)
+    b = integers("bf16", 5, 3)
+    before = integers("f32", 4, 8)
     out = xp.asarray(before)
     cublas.gemm(out[:, 2:5], xp.asarray(a), xp.asarray(b), alpha=0.5, beta=2.0)
     before[:, 2:5] = 0.5 * exact(a, b) + 2 * before[:, 2:5]
@@ -112,7 +117,8 @@ def test_sizes_beyond_32_bits_are_refused(xp):
 def test_a_product_is_one_call_of_cublas_without_copies(xp, factors, result, expected):
     out = xp.empty((5, 3), DTYPES[result])
     for layout in LAYOUTS.values():
-        a, b = layout(integers(factors, 5, 4), xp.asarray), layout(integers(factors, 4, 3), xp.asarray)
+        a = layout(integers(factors, 5, 4), xp.asarray)
+        b = layout(integers(factors, 4, 3), xp.asarray)
         with devices.calls() as calls:
             ops.matmul_into(out, a, b)
         assert kinds_of(calls) == [expected]
@@ -120,7 +126,9 @@ def test_a_product_is_one_call_of_cublas_without_copies(xp, factors, result, exp
 
 def product_with_calls(xp, dtype):
     """Return a product with a bias, its exact value, and the calls of cuBLAS."""
-    a, b, bias = integers(dtype, 5, 7), integers(dtype, 3, 7, seed=1), integers(dtype, 3)
+    a = integers(dtype, 5, 7)
+    b = integers(dtype, 3, 7, seed=1)
+    bias = integers(dtype, 3)
     with devices.calls() as calls:
         out = ops.matmul_into(xp.empty((5, 3), DTYPES[dtype]), xp.asarray(a), xp.asarray(b).T, xp.asarray(bias))
     return out.get(), exact(a, b.T) + bias.astype(np.float64), [call.name for call in calls if call.kind == "gemm"]

@@ -75,8 +75,11 @@ def test_flags_beside_large_bytes_are_warned_of():
     assert "x has features that hardly differ beside others (1 of 2)" in load(x_train=x, x_test=x[:6]).warnings[0]
 
 
-BYTES, NUMBERS = (2 / 255, {}), (1.0, {"largest": 1.0})
-PIXELS, DIGITS, COUNTS = (1.0, {"largest": 255.0, "pixels": True}), (1 / 8, {}), (2 / 30, {})
+BYTES = (2 / 255, {})
+NUMBERS = (1.0, {"largest": 1.0})
+PIXELS = (1.0, {"largest": 255.0, "pixels": True})
+DIGITS = (1 / 8, {})
+COUNTS = (2 / 30, {})
 UNITS = {  # samples to be predicted, what the model was trained on, whether they fit
     "bytes": ([0, 7, 255], "u1", BYTES, True),
     "the same as floats": ([0, 7, 255], "f4", BYTES, True),

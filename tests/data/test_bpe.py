@@ -59,7 +59,8 @@ def plain_words(text):
 
 def plain_merges(text, most, min_frequency):
     """Count all pairs anew for each merge."""
-    tokens, merges = list(bpe.ALPHABET), []
+    tokens = list(bpe.ALPHABET)
+    merges = []
     counts = [([bpe._BYTES.index(byte) for byte in word.encode()], count) for word, count in Counter(plain_words(text)).items()]
     while len(merges) < most:
         pairs = Counter()
@@ -91,7 +92,8 @@ def test_parts_that_are_cut_at_any_byte_have_each_word_once(piece_bytes, tmp_pat
     for name, text in zip(("a", "b", "c.gz", "d"), texts, strict=True):
         (tmp_path / name).write_bytes(gzip.compress(text.encode()) if name == "c.gz" else text.encode())
     (tmp_path / ".hidden").write_text("not counted")
-    sizes, expected = words.listing([tmp_path]), Counter(word for text in texts for word in plain_words(text))
+    sizes = words.listing([tmp_path])
+    expected = Counter(word for text in texts for word in plain_words(text))
     total = sum(size for _, size in sizes)
     for cut in range(0, total, 1 if piece_bytes > 1 else 9):
         parts = slice(0, cut), slice(cut, cut + 3), slice(cut + 3, total + 3)
@@ -110,7 +112,8 @@ def test_merges_equal_those_of_counting_anew(ranks, min_frequency, tmp_path):
 @pytest.mark.mpi
 @pytest.mark.slow
 def test_mpi_ranks_learn_the_same_merges(comm, tmp_path):
-    folder, text = comm.on_root(lambda: tmp_path), random_text(0, 1500)
+    folder = comm.on_root(lambda: tmp_path)
+    text = random_text(0, 1500)
     comm.on_root(lambda: (folder / "a.txt").write_text(text, newline=""))
     train_on(comm, folder / "a.txt", "--vocab-size=300", "--output", folder / "t.json")
     assert json.loads((folder / "t.json").read_text())["model"]["merges"] == plain_merges(text, 44, 1)
@@ -130,7 +133,8 @@ def test_vocabulary_merges_and_tokens_equal_those_of_hugging_face(ranks, size, m
     theirs.train(paths, size, min_frequency, show_progress=False, special_tokens=special)
     expected = json.loads(theirs.to_str())["model"]
     assert (model["merges"], model["vocab"]) == (expected["merges"], expected["vocab"])
-    ours, sample = tokenizers.Tokenizer.from_file(str(tmp_path / "t.json")), text[-3000:] + "unseen: \0ж"
+    ours = tokenizers.Tokenizer.from_file(str(tmp_path / "t.json"))
+    sample = text[-3000:] + "unseen: \0ж"
     assert ours.encode(sample).ids == theirs.encode(sample).ids
     assert ours.decode(ours.encode(sample).ids, skip_special_tokens=False) == sample
 

@@ -150,12 +150,14 @@ def test_a_template_without_the_answers_has_no_mask():
 
 @pytest.mark.slow
 def test_texts_and_tokens_equal_those_of_transformers():
-    transformers, hub = pytest.importorskip("transformers"), pytest.importorskip("huggingface_hub")
+    transformers = pytest.importorskip("transformers")
+    hub = pytest.importorskip("huggingface_hub")
     try:
         folder = hub.snapshot_download("HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*token*.json", "config.json"])
     except Exception as error:
         pytest.skip(f"the hub does not give the tokenizer: {error}")
-    theirs, template = transformers.AutoTokenizer.from_pretrained(folder), chat.find(folder)
+    theirs = transformers.AutoTokenizer.from_pretrained(folder)
+    template = chat.find(folder)
     tokens = text.of_file(chat.finding.find_file(folder, text.FILE))
     odd = [{"role": "user", "content": ' \t日本 🙂 {{ 1 }} <|im_end|> "a" & \r\n', "name": None, "reasoning": "so"}]
     for messages in (TALK, TALK[1:], TALK[:2], odd):

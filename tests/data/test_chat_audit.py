@@ -184,7 +184,8 @@ def test_only_the_completion_of_a_prompt_is_learned(tmp_path, completion):
 
 
 def test_lines_of_one_shape_share_their_probes(tmp_path, monkeypatch):
-    probes, render = [], chat_audit.Audit._render_probe
+    probes = []
+    render = chat_audit.Audit._render_probe
     monkeypatch.setattr(chat_audit.Audit, "_render_probe", lambda *arguments: probes.append(1) or render(*arguments))
     records = ({"messages": calling(json.dumps({f"key{i}": i}), result=f"r{i}")} for i in range(30))
     conversations.load(write(tmp_path, *records), 512, template=CALLS["objects"])

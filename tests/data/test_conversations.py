@@ -29,7 +29,8 @@ def pair(i):
 
 def texts(x, y):
     """Return each conversation's text, and the text of its targets."""
-    tokens, targets = x.reshape(-1), y.reshape(-1)
+    tokens = x.reshape(-1)
+    targets = y.reshape(-1)
     spans = [rows for rows in packing_of(y).sequences if targets[rows][-1] == END]
     return [(bytes(tokens[rows].tolist()), bytes(t for t in targets[rows].tolist() if t >= 0)) for rows in spans]
 
@@ -102,7 +103,9 @@ def test_the_other_fields_of_a_line_count(tmp_path, record, text, answers):
 
 
 def test_answers_beyond_the_context_cost_nothing(tmp_path, monkeypatch):
-    record, render, calls = {"messages": turns(*"qa" * 500)}, ChatTemplate.render, []
+    record = {"messages": turns(*"qa" * 500)}
+    render = ChatTemplate.render
+    calls = []
     monkeypatch.setattr(ChatTemplate, "render", lambda *arguments, **more: calls.append(1) or render(*arguments, **more))
     data = conversations.load(write(tmp_path, record, record), 42)
     assert texts(data.x_train, data.y_train) == [(b"User:\nq\nAssistant:\na\n" * 2, b"a\n" * 2)]
@@ -111,7 +114,8 @@ def test_answers_beyond_the_context_cost_nothing(tmp_path, monkeypatch):
 
 
 def test_long_conversations_are_cut_or_left_out_with_a_warning(tmp_path):
-    long_answer, long_question = {"prompt": "q", "completion": "a" * 50}, {"prompt": "q" * 50, "completion": "a"}
+    long_answer = {"prompt": "q", "completion": "a" * 50}
+    long_question = {"prompt": "q" * 50, "completion": "a"}
     data = conversations.load(write(tmp_path, long_answer, long_answer, long_question), 24)
     assert texts(data.x_train, data.y_train) == [(b"User:\nq\nAssistant:\naaaaa", b"aaaaa")]
     assert [warning[:15] for warning in data.warnings] == ["2 conversations", "1 conversation "]

@@ -58,7 +58,8 @@ def test_take_refuses_an_index_beyond_the_data_and_labels_that_are_too_few():
 
 
 def test_windows_refuse_what_is_outside_the_text():
-    content, index = TEXT.x_train, np.array([0, 11, 3])
+    content = TEXT.x_train
+    index = np.array([0, 11, 3])
     right = {(key, flaw) for key in ("content", "index") for flaw in ("not contiguous", "not aligned")} | {("index", "list")}
     right |= {("content", "first dim long"), ("index", "first dim short"), ("index", "first dim long"), ("index", "empty")}
     assert_checked(
@@ -76,7 +77,8 @@ def test_windows_refuse_what_is_outside_the_text():
 
 
 def test_the_score_of_a_constant_predictor():
-    none, x = np.zeros(0, np.int64), np.zeros((4, 1), np.float32)
+    none = np.zeros(0, np.int64)
+    x = np.zeros((4, 1), np.float32)
     text = dataset.Dataset(
         "t", np.frombuffer(b"aabbb", np.uint8), none, np.frombuffer(b"abbb", np.uint8), none, (2,), 256, context=2
     )

@@ -85,7 +85,8 @@ def test_the_servers_likeliest_tokens_are_decoded_after_whole_characters():
     from hpcai.inference.engine import TokenOutput
 
     known, _ = loaded(byte_fallback)
-    prompt, line_feed = known.encode("猫猫猫"), known.encode("\n")[-1]
+    prompt = known.encode("猫猫猫")
+    line_feed = known.encode("\n")[-1]
     detokenizer = texts._Detokenizer(known, prompt, ["\n"], frozenset())
     outputs = [TokenOutput(0, token, "", 0.0, ((line_feed, 0.0),)) for token in (*prompt[-3:], line_feed)]
     chunks = [detokenizer.add(0, output) for output in outputs]

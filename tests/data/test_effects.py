@@ -9,7 +9,8 @@ from hpcai.data import dataset, sources, text, validation
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 RNG = np.random.default_rng(0)
-X, Y = RNG.normal(size=(150, 6)).astype(np.float32), RNG.integers(0, 3, 150)
+X = RNG.normal(size=(150, 6)).astype(np.float32)
+Y = RNG.integers(0, 3, 150)
 TEST = slice(120, 150)
 
 
@@ -17,7 +18,8 @@ class Handed:
     """Hands out samples itself."""
 
     def __init__(self, part):
-        self.x, self.y = X[part], Y[part]
+        self.x = X[part]
+        self.y = Y[part]
 
     def __len__(self):
         return len(self.x)
@@ -85,11 +87,13 @@ def test_classes_are_in_the_order_of_their_numbers_not_of_their_digits(tmp_path,
     names = np.array([2, 10, 1, 33])
     y = names[np.arange(200) % 4]
     x = (np.eye(4)[np.arange(200) % 4] + 0.01 * RNG.normal(size=(200, 4))).round(4)
-    samples, more = (x, y), {}
+    samples = (x, y)
+    more = {}
     if kind == "a table":
         lines = (",".join(map(str, [*row, label])) for row, label in zip(x, y, strict=True))
         (tmp_path / "t.csv").write_text("\n".join(["a,b,c,d,label", *lines]) + "\n")
-        samples, more = f"csv:{tmp_path / 't.csv'}", {"label_column": "label", "task": "classification"}
+        samples = f"csv:{tmp_path / 't.csv'}"
+        more = {"label_column": "label", "task": "classification"}
     options = {"epochs": 20, "batch": 40, "lr": 0.1} | more
     runs = [
         hpcai.fit("softmax", samples, class_weights=weights, run_dir=str(tmp_path / str(i)), **options)
@@ -113,11 +117,13 @@ def test_the_commonest_label_is_that_of_all_parts(monkeypatch):
 
 @pytest.mark.parametrize("model", ["mlp", "gpt"])
 def test_all_samples_are_predicted_whatever_fits_at_a_time(tmp_path, monkeypatch, model):
-    samples, x = (X, Y), RNG.normal(size=(23, 6)).astype(np.float32)
+    samples = (X, Y)
+    x = RNG.normal(size=(23, 6)).astype(np.float32)
     options = {"hidden": (5,)}
     if model == "gpt":
         (tmp_path / "t").write_bytes(bytes(RNG.integers(97, 123, 900, np.uint8)))
-        samples, x = f"text:{tmp_path / 't'}", RNG.integers(97, 123, (23, 8))
+        samples = f"text:{tmp_path / 't'}"
+        x = RNG.integers(97, 123, (23, 8))
         options = {"layers": 1, "width": 8, "heads": 2, "context": 8}
     run = hpcai.fit(model, samples, steps=5, run_dir=str(tmp_path / "run"), **options)
     each = np.concatenate([run.scores(sample[None]) for sample in x])
@@ -136,7 +142,9 @@ TABLE = {"label": "size", "ignore": ("skip",), "categorical": ("kind",)}
 def test_a_table_with_all_options_is_measured_on_its_training_rows(tmp_path, impute, held):
     """Its numbers have the mean 0 and the deviation 1 there, and there alone; `c` is twice `a` in all rows."""
     rng = np.random.default_rng(3)
-    a, kind, size = rng.normal(5, 3, 100).round(3), rng.integers(0, 3, 100), rng.integers(0, 2, 100)
+    a = rng.normal(5, 3, 100).round(3)
+    kind = rng.integers(0, 3, 100)
+    size = rng.integers(0, 2, 100)
     gone = (rng.random(100) < 0.2) & (impute is not None)
     cells = zip(np.where(gone, "", a.astype(str)), kind, size, 2 * a, range(100), strict=True)
     rows = (f"{first},{'zxy'[k]},{'ML'[s]},{twice:.3f},{i}" for first, k, s, twice, i in cells)

@@ -54,7 +54,8 @@ def test_lost_class_names_are_a_change():
 
 
 def test_the_context_is_not_part_of_a_texts_fingerprint():
-    text, none = np.arange(200, dtype=np.uint8), np.zeros(0, np.int64)
+    text = np.arange(200, dtype=np.uint8)
+    none = np.zeros(0, np.int64)
     data = DIGITS._replace(x_train=text, y_train=none, x_test=text, y_test=none, shape=(8,), classes=256, context=8)
     assert changed(contents(data), contents(data._replace(shape=(4,), context=4))) == ""
     assert changed(contents(data), contents(data._replace(x_test=text[1:]))) == "200 test bytes (now 199)"

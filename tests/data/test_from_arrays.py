@@ -13,11 +13,13 @@ from hpcai.data.rank_rows import require_same
 from hpcai.errors import DataError
 from tests.data.frame import Frame
 
-X, Y = np.arange(60.0).reshape(20, 3), np.arange(20) % 2
+X = np.arange(60.0).reshape(20, 3)
+Y = np.arange(20) % 2
 
 
 def test_arrays_are_split_unless_test_rows_are_given():
-    parted, presplit = data.from_arrays(X, Y), data.from_arrays(X[:12], Y[:12], X[12:], Y[12:], name="points")
+    parted = data.from_arrays(X, Y)
+    presplit = data.from_arrays(X[:12], Y[:12], X[12:], Y[12:], name="points")
     assert (parted.train_samples, parted.test_samples, presplit.train_samples, presplit.test_samples) == (16, 4, 12, 8)
     assert presplit.name == "points"
     both = np.concatenate([parted.x_train, parted.x_test])
@@ -48,7 +50,9 @@ def test_arrays_that_are_no_data_are_refused(arrays, words):
 
 class Rows:
     def __init__(self, x=X, y=Y, length=20):
-        self.x, self.y, self.length = x, y, length
+        self.x = x
+        self.y = y
+        self.length = length
 
     def __len__(self):
         return self.length
@@ -110,7 +114,8 @@ def test_masked_and_ragged_arrays_are_refused(x, y, words):
 
 
 def test_columns_of_frames_are_found_by_their_names():
-    frame, other = Frame(a=X[:, 0], b=X[:, 1]), Frame(more=["text"] * len(X), b=X[:, 1], a=X[:, 0])
+    frame = Frame(a=X[:, 0], b=X[:, 1])
+    other = Frame(more=["text"] * len(X), b=X[:, 1], a=X[:, 0])
     dataset = data.from_arrays(frame, Y, other, Y, validation=(other, Y))
     assert dataset.encoding["names"] == ["a", "b"]
     np.testing.assert_array_equal(dataset.x_test, dataset.x_train)

@@ -58,9 +58,11 @@ def test_rows_without_a_label_are_left_out_and_gaps_are_filled(tmp_path, numbers
 
 
 def test_imputation_agrees_with_scikit_learn(tmp_path, numbers):
-    impute, preprocessing = pytest.importorskip("sklearn.impute"), pytest.importorskip("sklearn.preprocessing")
+    impute = pytest.importorskip("sklearn.impute")
+    preprocessing = pytest.importorskip("sklearn.preprocessing")
     data = load(written(tmp_path / "t.csv", numbers, lambda i: i % 2))
-    filled, scaled = impute.SimpleImputer(), preprocessing.StandardScaler()
+    filled = impute.SimpleImputer()
+    scaled = preprocessing.StandardScaler()
     for side, rows in zip((data.x_train, data.x_test), hold_out(ROWS), strict=True):
         fit = side is data.x_train
         x = (filled.fit_transform if fit else filled.transform)(numbers[rows])

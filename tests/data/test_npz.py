@@ -13,7 +13,8 @@ from hpcai.data.validation import Validation
 from hpcai.errors import DataError
 
 RNG = np.random.default_rng(0)
-X, Y = RNG.normal(size=(20, 3)), np.arange(20) % 3
+X = RNG.normal(size=(20, 3))
+Y = np.arange(20) % 3
 
 
 def npy(array, **how):
@@ -43,7 +44,8 @@ def load(path, members=None, **how):
 
 @pytest.mark.parametrize("save", [np.savez, np.savez_compressed])
 def test_a_fifth_is_for_testing_unless_the_archive_is_split(tmp_path, save):
-    x, y = RNG.integers(0, 256, (20, 6, 6), np.uint8), RNG.integers(0, 3, 20) * 5
+    x = RNG.integers(0, 256, (20, 6, 6), np.uint8)
+    y = RNG.integers(0, 3, 20) * 5
     save(tmp_path / "a.npz", x=x, y=y, names=np.array(["more"]))
     data = sources.load(f"npz:{tmp_path / 'a.npz'}")
     assert (data.classes, data.shape, len(data.x_train), data.x_train.dtype) == (3, (6, 6), 16, np.uint8)
@@ -193,7 +195,8 @@ def test_damaged_archives_are_named(tmp_path, case):
 def test_any_byte_changed_changes_no_result(tmp_path):
     """Whatever is damaged: it is refused, or lies where nothing is read."""
     path = write(tmp_path / "a.npz", GOOD)
-    content, good = path.read_bytes(), npz.load(path)
+    content = path.read_bytes()
+    good = npz.load(path)
     for place in RNG.permutation(len(content))[:100]:
         for flip in (1, 128):
             path.write_bytes(content[:place] + bytes([content[place] ^ flip]) + content[place + 1 :])

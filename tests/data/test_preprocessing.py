@@ -115,7 +115,8 @@ def test_unlearnable_labels_give_a_warning():
 def test_classes_keep_their_numbers_where_their_order_is_not_the_sorted_one():
     numbers = [2, 0, 1, 1]
     for values in (["2", "3", "10"], ["oak", "ash", "elm"], [7, -1, 3]):
-        label, labels = {"kind": "classes", "values": values}, [values[i] for i in numbers]
+        label = {"kind": "classes", "values": values}
+        labels = [values[i] for i in numbers]
         assert encoded(np.array(labels), label).tolist() == numbers
         assert decoded(np.eye(3)[numbers], 3, label).tolist() == labels
 

@@ -42,7 +42,8 @@ def test_the_order_depends_on_seed_and_epoch_and_nothing_else():
 
 def test_a_ranks_first_sample_is_where_its_part_begins():
     for n, size, grain in ((10, 3, 1), (11, 4, 1), (50, 3, 8), (10, 4, 100), (0, 2, 4)):
-        index, at = np.arange(n), 0
+        index = np.arange(n)
+        at = 0
         for rank in range(size):
             assert sharding.shard_start(n, rank, size, grain) == at or at == n <= sharding.shard_start(n, rank, size, grain)
             at += len(sharding.shard(index, rank, size, grain))

@@ -79,7 +79,8 @@ def test_shift_moves_by_each_distance():
 
 def test_mask_blanks_whole_frames_and_bands_in_one_run_each():
     blank = run(t.mask(frames=3, bands=2), np.ones((300, 10, 6))) == 0
-    frames, bands = blank.all(2), blank.all(1)
+    frames = blank.all(2)
+    bands = blank.all(1)
     np.testing.assert_array_equal(blank, frames[:, :, None] | bands[:, None])
     for runs, most in ((frames, 3), (bands, 2)):
         assert set(runs.sum(1)) == set(range(most + 1))

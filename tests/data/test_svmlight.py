@@ -68,7 +68,8 @@ def test_every_row_matches_its_line(tmp_path, monkeypatch, request, block, reade
 
 def test_the_kernel_agrees_with_python_or_falls_back_to_it(in_python):
     """Lines of words that are almost right, of which many are no samples."""
-    rng, read = np.random.default_rng(0), 0
+    rng = np.random.default_rng(0)
+    read = 0
     words = (
         b"1 0 -1 +1 +-1 2.5 .5 5. 1e-3 1e-400 1e999 nan inf 0x10 3:4 3:+4 3:-.5 7:1e39 2147483647:1 2147483648:1 -3:1 :1 3: 3:4:5"
     )

@@ -65,7 +65,8 @@ def as_transformers(folder):
 
 
 def as_hpcai(folder):
-    tokens, template = text.of_file(folder / text.FILE), chat.find(str(folder))
+    tokens = text.of_file(folder / text.FILE)
+    template = chat.find(str(folder))
     chats = [template.render(QUESTION, tools=tools) for tools in (None, [{"name": "add"}])]
     return [list(tokens.encode(sample)) for sample in TEXTS], chats
 
@@ -156,7 +157,8 @@ def test_damaged_files_are_named(tmp_path, config, files, words):
 def test_other_threads_run_while_a_long_text_is_tokenized(tmp_path):
     """With so long an interval, this thread gets the GIL back only if the other one releases it or ends."""
     tokens = text.of_file(write(tmp_path / "model", byte_level(), "gpt2", {}) / text.FILE)
-    long_text, results = "a 12 " * 60_000, []
+    long_text = "a 12 " * 60_000
+    results = []
     thread = threading.Thread(target=lambda: results.append(tokens.encode(long_text)))
     interval = sys.getswitchinterval()
     sys.setswitchinterval(100)

@@ -27,7 +27,8 @@ def kind(request, tmp_path):
 
 @pytest.mark.parametrize("sentence", TEXTS)
 def test_text_comes_back_in_whole_characters(kind, sentence):
-    decoder, pieces = kind.decoder(), []
+    decoder = kind.decoder()
+    pieces = []
     for token in kind.encode(sentence):
         assert 0 <= token < kind.size
         pieces.append(decoder.add(token))
@@ -112,7 +113,8 @@ def test_the_settings_of_a_tokenizer_change_no_text(tmp_path, monkeypatch):
 def test_a_word_keeps_its_space_after_a_prompt_and_any_bytes_have_a_text():
     """As tokenizers of Llama's kind write them: a token is a word with the space before it, or a byte."""
     tokenizers = pytest.importorskip("tokenizers")
-    decoders, words = tokenizers.decoders, {f"<0x{byte:02X}>": byte for byte in range(256)} | {"\u2581to": 256, "\u2581be": 257}
+    decoders = tokenizers.decoders
+    words = {f"<0x{byte:02X}>": byte for byte in range(256)} | {"\u2581to": 256, "\u2581be": 257}
     tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE(words, [], byte_fallback=True))
     parts = [decoders.Replace("\u2581", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
     tokenizer.decoder = decoders.Sequence(parts)

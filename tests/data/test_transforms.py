@@ -74,7 +74,8 @@ def test_every_transform_obeys_the_laws_and_is_in_the_reference():
 
 
 def test_a_sample_does_not_depend_on_its_batch_or_on_threads(member):
-    batch, keys = mixed_batch(), seeds(12)
+    batch = mixed_batch()
+    keys = seeds(12)
     whole = t.apply([member], batch, keys)
     shares = np.split(np.random.default_rng(0).permutation(12), [0, 1, 5])  # the first is empty
 
@@ -202,9 +203,11 @@ def test_resize_agrees_with_pytorch():
 
 def test_resized_crop_scales_windows_of_the_stated_areas_and_shapes():
     pillow = pytest.importorskip("PIL.Image")
-    transform, x = t.resized_crop(64, least_area=0.25, stretch=1.5), images(150, (60, 60))
+    transform = t.resized_crop(64, least_area=0.25, stretch=1.5)
+    x = images(150, (60, 60))
     out = run(transform, positions(150, 60, 60))  # enlarging keeps the values of the corners
-    first, last = np.rint(out[:, 0, 0]).astype(int), np.rint(out[:, -1, -1]).astype(int) + 1
+    first = np.rint(out[:, 0, 0]).astype(int)
+    last = np.rint(out[:, -1, -1]).astype(int) + 1
     height, width = (last - first).T
     for values, least, most in ((height * width / 3600, 0.25, 1), (width / height, 1 / 1.5, 1.5)):
         assert (values.min(), values.max()) == pytest.approx((least, most), rel=0.08)
@@ -224,7 +227,9 @@ def test_erase_blanks_a_box_around_any_pixel():
 
 @pytest.mark.parametrize(("dtype", "top"), [(np.uint8, 255), (np.uint16, 65535), (np.float64, 1), (np.int32, 1)])
 def test_normalize_works_by_channel(dtype, top):
-    x, mean, std = images(dtype=dtype), np.array([0.1, 0.2, 0.3]), [1, 2, 4]
+    x = images(dtype=dtype)
+    mean = np.array([0.1, 0.2, 0.3])
+    std = [1, 2, 4]
     out = run(t.normalize(mean, std), x)
     assert out.dtype == np.float32
     np.testing.assert_allclose(out, (x / top - mean) / std, rtol=1e-5, atol=1e-6)

@@ -81,7 +81,8 @@ def test_a_tables_scales_ignore_the_validation_rows(tmp_path):
 
 def test_the_scales_of_arrays_ignore_the_validation_rows():
     rng = np.random.default_rng(0)
-    x, y = rng.normal(size=(200, 3)), rng.normal(10, 2, 200)
+    x = rng.normal(size=(200, 3))
+    y = rng.normal(10, 2, 200)
     data = from_arrays(x, y, validation=TENTH)
     assert data.x_validation.shape == (16, 3)
     assert data.y_validation.shape[0] == 16
@@ -126,7 +127,8 @@ def test_many_classes_of_one_sample_do_not_make_the_part_smaller():
 
 def test_arrays_may_include_validation_rows():
     rng = np.random.default_rng(0)
-    x, y = rng.normal(size=(50, 3)), rng.normal(10, 2, 50)
+    x = rng.normal(size=(50, 3))
+    y = rng.normal(10, 2, 50)
     theirs = rng.normal(size=(7, 3)), rng.normal(90, 2, 7)
     data = from_arrays(x, y, validation=theirs)
     alone = from_arrays(x, y)
@@ -168,7 +170,8 @@ def test_objects_may_include_validation_samples():
 
 def test_a_checkpoint_knows_the_rows_that_are_held_out():
     rng = np.random.default_rng(0)
-    x, y = rng.normal(size=(100, 3)), np.arange(100) % 2
+    x = rng.normal(size=(100, 3))
+    y = np.arange(100) % 2
     data = from_arrays(x, y, validation=TENTH)
     touched = data._replace(x_validation=data.x_validation + 1)
     assert changed(contents(data), contents(touched)) == "other validation inputs"

@@ -36,7 +36,8 @@ def test_only_a_clearly_faster_plan_is_kept(factor, expected, monkeypatch, tmp_p
     local = threading.local()
 
     def seconds(comm, call, count):
-        plan, nbytes = comm._memory.plan, call.args[0].nbytes
+        plan = comm._memory.plan
+        nbytes = call.args[0].nbytes
         fold = 1 if plan.unshared_bytes else factor if nbytes > 1024 else 1.5
         return fold * {"flat": 1, "cache": factor, "one": 1.2}[plan.groups]
 

@@ -147,7 +147,8 @@ def test_tuning_recovers_the_constants_behind_the_times(monkeypatch, tmp_path, c
 
 
 def test_the_table_shows_the_cost_of_a_suboptimal_choice(capsys):
-    shape, constants = WorldShape(4, 1, 4), cost_model.Constants()
+    shape = WorldShape(4, 1, 4)
+    constants = cost_model.Constants()
     measured = [
         ("ring", 1 << 18, 3e-4),
         ("halving_doubling", 1 << 18, 4e-4),

@@ -230,7 +230,8 @@ def test_the_codec_is_tried_with_an_array_that_does_not_grow_with_the_nodes(monk
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
 
     def program(comm):
-        allreduce, sizes = comm.allreduce, []
+        allreduce = comm.allreduce
+        sizes = []
         comm.allreduce = lambda x, **options: sizes.append(x.nbytes) or allreduce(x, **options)
         list(doctor.long_arrays(comm))
         return sizes

@@ -49,7 +49,8 @@ def plain_adam(steps):
     mean, square = ({name: np.zeros(shape) for name, shape in SHAPES.items()} for _ in range(2))
     for step in range(steps):
         for name, ids in batch(step).items():
-            total, touched = np.zeros(SHAPES[name]), np.unique(ids)
+            total = np.zeros(SHAPES[name])
+            touched = np.unique(ids)
             np.add.at(total, ids, gradient(tables[name][ids], ids))
             m = mean[name][touched] = 0.9 * mean[name][touched] + 0.1 * total[touched]
             v = square[name][touched] = 0.999 * square[name][touched] + 0.001 * total[touched] ** 2
@@ -108,7 +109,8 @@ def test_a_state_dict_of_other_rows_changes_nothing():
 
 @pytest.mark.mpi
 def test_mpi_ranks_train_save_and_restore(comm, tmp_path):
-    folder, tables = comm.on_root(lambda: tmp_path), new_tables(comm)
+    folder = comm.on_root(lambda: tmp_path)
+    tables = new_tables(comm)
     train(comm, tables, 100)
     tables.save(folder)
     tables = new_tables(comm.mpi, seed=9)
@@ -156,11 +158,13 @@ def test_initial_values_depend_on_seed_and_name_but_not_on_ranks():
 
 
 def test_only_distinct_rows_of_other_ranks_travel(monkeypatch):
-    sent, send = [], message.send_bare
+    sent = []
+    send = message.send_bare
     monkeypatch.setattr(message, "send_bare", lambda comm, x, *more: sent.append(x.nbytes) or send(comm, x, *more))
 
     def program(comm):
-        tables, ids = Embeddings({"a": (100_000, 16)}, comm=comm), {"a": [5, 5, 6, 99_999] * 50}
+        tables = Embeddings({"a": (100_000, 16)}, comm=comm)
+        ids = {"a": [5, 5, 6, 99_999] * 50}
         tables.update(ids, tables.lookup(ids), LR)
 
     threads.run(2, program)
@@ -172,7 +176,8 @@ def test_a_run_resumes_on_other_ranks(ranks, tmp_path, monkeypatch):
     monkeypatch.setattr(shards, "LONGEST_BYTES", 512)
 
     def program(comm, steps):
-        tables, dense = new_tables(comm, seed=5 if steps == 4 else 6), {"w": np.zeros((2, 3)).T, "scalar": np.zeros(())}
+        tables = new_tables(comm, seed=5 if steps == 4 else 6)
+        dense = {"w": np.zeros((2, 3)).T, "scalar": np.zeros(())}
         assert tables.restore(tmp_path, dense) == (None if steps == 4 else {"position": [steps - 4]})
         assert np.array_equal(dense["w"], np.arange(6).reshape(3, 2) * (steps - 4))
         assert dense["scalar"] == steps - 4

@@ -24,7 +24,8 @@ def gpt2(folder, ids):
     """The scores of a folder's GPT-2, (rows, positions, tokens): matrices are (inputs, outputs); q, k and v are beside each other."""
     config = json.loads((folder / "config.json").read_text())
     p = safetensors.load_file(folder / "model.safetensors")
-    heads, width = config["n_head"], config["n_embd"]
+    heads = config["n_head"]
+    width = config["n_embd"]
 
     def normed(x, name):
         x = x - x.mean(-1, keepdims=True)
@@ -57,9 +58,11 @@ def test_a_gpt_is_gpt2_in_its_folder_and_comes_back(tmp_path, options):
     (tmp_path / "t.txt").write_bytes(bytes(np.random.default_rng(0).integers(97, 123, 900, np.uint8)))
     sizes = {"layers": 2, "width": 16, "heads": 4, "context": 8, "batch": 8, "steps": 12, "lr": 0.05}
     path, run = trained(tmp_path, "gpt", f"text:{tmp_path / 't.txt'}", **sizes | options)
-    folder, ids = tmp_path / "folder", np.random.default_rng(1).integers(0, 256, (3, 8))
+    folder = tmp_path / "folder"
+    ids = np.random.default_rng(1).integers(0, 256, (3, 8))
     assert main([path, "--to", "hf-gpt2", "--output", str(folder)]) == 0
-    config, expected = json.loads((folder / "config.json").read_text()), sizes | options
+    config = json.loads((folder / "config.json").read_text())
+    expected = sizes | options
     known = {"n_layer": "layers", "n_embd": "width", "n_head": "heads", "n_positions": "context"}
     assert {name: config[name] for name in known} == {name: expected[option] for name, option in known.items()}
     assert [config["resid_pdrop"], config["embd_pdrop"]] == [options.get("dropout", 0.0)] * 2

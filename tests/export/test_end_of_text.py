@@ -17,7 +17,10 @@ from tests.command import needs_mpirun
 from tests.serve.served import serving
 
 safetensors = pytest.importorskip("safetensors.numpy")
-WIDTH, TOKENS, CONTEXT, END = 8, 256, 16, 33
+WIDTH = 8
+TOKENS = 256
+CONTEXT = 16
+END = 33
 SHAPES = {
     "ln_1.weight": (WIDTH,), "ln_1.bias": (WIDTH,), "ln_2.weight": (WIDTH,), "ln_2.bias": (WIDTH,),
     "attn.c_attn.weight": (WIDTH, 3 * WIDTH), "attn.c_attn.bias": (3 * WIDTH,), "attn.c_proj.weight": (WIDTH, WIDTH),
@@ -51,7 +54,9 @@ def folder_of(path, arrays=(), generation=None, **config):
     ],
 )
 def test_the_end_of_text_is_that_of_transformers_and_goes_along(tmp_path, config, generation, ends):
-    folder, run, back = folder_of(tmp_path / "folder", (), generation, **config), tmp_path / "runs" / "a", tmp_path / "back"
+    folder = folder_of(tmp_path / "folder", (), generation, **config)
+    run = tmp_path / "runs" / "a"
+    back = tmp_path / "back"
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(run)]) == 0
     assert weights.read(str(run)).inputs["eos_token_ids"] == ends
     assert "".join(hpcai.complete(run, "ab", most=5)) == ("" if END in ends else "!!!!!")
@@ -61,7 +66,8 @@ def test_the_end_of_text_is_that_of_transformers_and_goes_along(tmp_path, config
 
 def test_each_text_of_several_ends_unless_it_is_to_go_on(tmp_path):
     assert main(["--from", "hf-gpt2", str(folder_of(tmp_path / "folder")), "--output", str(tmp_path / "run")]) == 0
-    engine, generated = Engine(restore(str(tmp_path / "run"))), {}
+    engine = Engine(restore(str(tmp_path / "run")))
+    generated = {}
     engine.submit(0, GenerationRequest((1, 2), 4))
     engine.submit(1, GenerationRequest((3,), 4, ignore_eos=True))
     engine.submit(2, GenerationRequest((4,), 1))
@@ -101,7 +107,8 @@ def test_a_server_ends_texts_too_and_streams_each_token(tmp_path):
 def test_training_keeps_the_end_of_text_and_all_tokens(tmp_path):
     """Also those that the tokenizer has not: some models have more, for speed."""
     tokenizers = pytest.importorskip("tokenizers")
-    folder, words = folder_of(tmp_path / "folder"), tokenizers.Tokenizer(tokenizers.models.BPE())
+    folder = folder_of(tmp_path / "folder")
+    words = tokenizers.Tokenizer(tokenizers.models.BPE())
     words.train_from_iterator(["to be or not to be "], tokenizers.trainers.BpeTrainer(vocab_size=12, show_progress=False))
     words.save(str(folder / "tokenizer.json"))
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(tmp_path / "run")]) == 0

@@ -31,7 +31,8 @@ def theirs(folder, x):
 @pytest.mark.parametrize("tied, gelu", [(False, "exact"), (True, "tanh")])
 def test_out_and_back(tmp_path, tied, gelu):
     path, _ = trained(tmp_path, "gpt", text(tmp_path), **GPT, tied=tied, gelu=gelu)
-    folder, back = tmp_path / "folder", tmp_path / "back"
+    folder = tmp_path / "folder"
+    back = tmp_path / "back"
     assert main([path, "--to", "hf-gpt2", "--output", str(folder)]) == 0
     assert len({path.stat().st_mode for path in folder.iterdir()}) == 1  # safetensors' own would be for one user alone
     x = np.random.default_rng(0).integers(0, 256, (7, GPT["context"]))
@@ -79,7 +80,8 @@ def test_texts_end_where_those_of_transformers_do(tmp_path):
     model.generation_config.eos_token_id = [theirs(prompts[0])[5], theirs(prompts[1])[9]]
     model.save_pretrained(tmp_path / "folder")
     assert main(["--from", "hf-gpt2", str(tmp_path / "folder"), "--output", str(tmp_path / "run")]) == 0
-    engine, actual = Engine(restore(str(tmp_path / "run"))), {i: [] for i in range(len(prompts))}
+    engine = Engine(restore(str(tmp_path / "run")))
+    actual = {i: [] for i in range(len(prompts))}
     for i, prompt in enumerate(prompts):
         engine.submit(i, GenerationRequest(tuple(prompt.tolist()), 20))
     while engine.busy:
@@ -91,7 +93,8 @@ def test_texts_end_where_those_of_transformers_do(tmp_path):
 
 @pytest.mark.skipif("HPCAI_PRETRAINED" not in os.environ, reason="downloads 350 MB; HPCAI_PRETRAINED=1 does it")
 def test_a_published_gpt2_continues_texts_as_in_transformers(tmp_path):
-    folder, prompts = tmp_path / "folder", ("The meaning of life is", "def fibonacci(n):", "Zürich is a city in")
+    folder = tmp_path / "folder"
+    prompts = ("The meaning of life is", "def fibonacci(n):", "Zürich is a city in")
     try:
         for kind in (transformers.AutoModelForCausalLM, transformers.AutoTokenizer):
             kind.from_pretrained("distilbert/distilgpt2").save_pretrained(folder)
@@ -99,7 +102,8 @@ def test_a_published_gpt2_continues_texts_as_in_transformers(tmp_path):
         pytest.skip(f"huggingface.co does not give it: {error}")
     assert main(["--from", "hf-gpt2", str(folder), "--output", str(tmp_path / "run")]) == 0
     model = transformers.AutoModelForCausalLM.from_pretrained(folder)
-    engine, words = Engine(restore(str(tmp_path / "run"))), of_model(str(tmp_path / "run"), 50257)
+    engine = Engine(restore(str(tmp_path / "run")))
+    words = of_model(str(tmp_path / "run"), 50257)
     for prompt in prompts:
         engine.submit(prompt, GenerationRequest(words.encode(prompt), 40))
         actual = []

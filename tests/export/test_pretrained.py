@@ -40,7 +40,8 @@ def generated(path, mesh, prompts, most):
     """For each prompt the greedy tokens and their log probabilities."""
 
     def program(ranks):
-        engine, outputs = Engine(restore(str(path), ranks, quantize=""), slots=len(prompts), cache_tokens=2048, most_rows=32), []
+        engine = Engine(restore(str(path), ranks, quantize=""), slots=len(prompts), cache_tokens=2048, most_rows=32)
+        outputs = []
         for i, prompt in enumerate(prompts):
             engine.submit(i, GenerationRequest(tuple(prompt), most, ignore_eos=True))
         while engine.busy:
@@ -71,11 +72,14 @@ def test_scores_and_gradients_are_those_of_transformers(family, monkeypatch):
     folder, theirs = family
     monkeypatch.setattr(grouped, "QUERIES_AT_ONCE", 20)
     assert (folder / hub.INDEX).is_file()
-    restored, target = restore(str(folder)), np.roll(X, 1, 1)
+    restored = restore(str(folder))
+    target = np.roll(X, 1, 1)
     assert np.abs(scores(restored, X) - logits_of(theirs, X)).max() < 1e-4
-    model, caches = restored.model, models.caches(restored.model)
+    model = restored.model
+    caches = models.caches(restored.model)
     y = models.forward(model, restored.params, caches, X)
-    dy, grads = np.empty_like(y), [{key: np.empty_like(x) for key, x in params.items()} for params in restored.params]
+    dy = np.empty_like(y)
+    grads = [{key: np.empty_like(x) for key, x in params.items()} for params in restored.params]
     model.loss.evaluate(dy, y, target, 1 / target.size)
     models.backward(model, restored.params, grads, caches, dy)
     flat = np.zeros(model.layout.size, np.float32)
@@ -107,12 +111,15 @@ def tensors_in(folder):
 
 
 def test_a_model_goes_through_a_run_and_back_with_all_its_bits_and_files(family, tmp_path):
-    folder, run, back = family[0], tmp_path / "run", tmp_path / "back"
+    folder = family[0]
+    run = tmp_path / "run"
+    back = tmp_path / "back"
     (folder / "chat_template.jinja").write_text("{{ messages[0].content }}")
     assert main(["--from", "hf", str(folder), "--output", str(run)]) == 0
     assert restore(str(run)).encoding["eos_token_ids"] == [7, 9]
     assert main([str(run), "--to", "hf", "--output", str(back)]) == 0
-    before, after = tensors_in(folder), tensors_in(back)
+    before = tensors_in(folder)
+    after = tensors_in(back)
     assert before.keys() == after.keys()
     assert all(after[name].dtype == torch.bfloat16 and torch.equal(after[name], x) for name, x in before.items())
     assert json.loads((back / hub.CONFIG).read_text()) == json.loads((folder / hub.CONFIG).read_text())
@@ -122,7 +129,8 @@ def test_a_model_goes_through_a_run_and_back_with_all_its_bits_and_files(family,
 
 @pytest.mark.parametrize("name", ["llama3", "qwen2.5", "gemma3", "phi3"])
 def test_a_config_of_transformers_4_means_the_same(tmp_path, name):
-    theirs, config = tiny.save(name, tmp_path), json.loads((tmp_path / hub.CONFIG).read_text())
+    theirs = tiny.save(name, tmp_path)
+    config = json.loads((tmp_path / hub.CONFIG).read_text())
     rope = config.pop("rope_parameters")
     if name == "gemma3":
         config |= {
@@ -148,7 +156,9 @@ def test_a_rope_scaling_beside_rope_parameters_means_the_same(tmp_path, name):
 
 @pytest.mark.parametrize("name", ["gemma3", "gpt2", "fresh"])
 def test_a_trained_model_keeps_its_positions_and_loads_in_transformers(tmp_path, name):
-    folder, run, back = tmp_path / "folder", str(tmp_path / "run"), tmp_path / "back"
+    folder = tmp_path / "folder"
+    run = str(tmp_path / "run")
+    back = tmp_path / "back"
     if name == "gpt2":
         config = transformers.GPT2Config(vocab_size=tiny.TOKENS, n_positions=tiny.POSITIONS, n_embd=16, n_layer=1, n_head=2)
         transformers.GPT2LMHeadModel(config).save_pretrained(folder)
@@ -159,7 +169,8 @@ def test_a_trained_model_keeps_its_positions_and_loads_in_transformers(tmp_path,
     options = fresh if name == "fresh" else {"model": None, "weights": str(folder)}
     fit(data=text(tmp_path), **options, context=8, batch=4, steps=3, lr=1e-2, run_dir=run)
     assert main([run, "--to", "hf", "--output", str(back)]) == 0
-    theirs, prompts = transformers.AutoModelForCausalLM.from_pretrained(back).eval(), [(X[0, :30] % 256).tolist()]
+    theirs = transformers.AutoModelForCausalLM.from_pretrained(back).eval()
+    prompts = [(X[0, :30] % 256).tolist()]
     assert theirs.dtype == torch.float32
     assert transformers.AutoTokenizer.from_pretrained(back) is not None
     require_greedy(theirs, prompts, generated(run, "", prompts, 19))
@@ -174,7 +185,8 @@ PROMPTS = [subject + end for subject in SUBJECTS for end in ("", " is", "\n\n", 
 
 def short_scores(path, mesh, x):
     """The scores of training's layers for a window that is shorter than the model's context."""
-    source, length = finding.newest(str(path)).fetch(), x.shape[1]
+    source = finding.newest(str(path)).fetch()
+    length = x.shape[1]
     identity = source.meta["identity"]
     identity |= {
         "architecture": identity.get("architecture") or json.dumps({"positions": identity["context"]}),

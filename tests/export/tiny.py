@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from hpcai.export.gpt2 import bytes_tokenizer
 
-TOKENS, POSITIONS = 257, 48
+TOKENS = 257
+POSITIONS = 48
 
 SIZES = {
     "vocab_size": TOKENS,

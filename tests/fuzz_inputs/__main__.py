@@ -35,12 +35,15 @@ def main() -> int:
     """Make the inputs and print a line for each kind and for each fault; 1 if there is a fault, or too few inputs were tried."""
     options = _options()
     folder = Path(tempfile.mkdtemp(prefix="hpcai-fuzz-"))
-    began, faults, tried = time.monotonic(), 0, 0
+    began = time.monotonic()
+    faults = 0
+    tried = 0
     try:
         for i, name in enumerate(options.kinds):
             share = range(options.first, options.first + options.inputs // len(options.kinds))
             until = began + 60 * options.minutes * (i + 1) / len(options.kinds)
-            outcomes, slowest = collections.Counter[str](), 0.0
+            outcomes = collections.Counter[str]()
+            slowest = 0.0
             input_kind, prepared = kind(name), folder / f"{name}-prepared"
             prepared.mkdir()
             with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
@@ -48,7 +51,8 @@ def main() -> int:
             last = time.monotonic()
             for finding in sandbox.findings(name, input_kind, options.seed, share, folder):
                 now = time.monotonic()
-                slowest, last = max(slowest, now - last), now
+                slowest = max(slowest, now - last)
+                last = now
                 outcomes[finding.outcome] += 1
                 if finding.fault:
                     faults += 1

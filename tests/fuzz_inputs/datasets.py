@@ -141,9 +141,11 @@ def _table_text(rng: random.Random) -> str:
 
 
 def _make_table(rng: random.Random, folder: Path) -> str:
-    text, description = _table_text(rng), "a table"
+    text = _table_text(rng)
+    description = "a table"
     if rng.random() < 0.6:
-        text, description = damage.text_of(rng, text), "a damaged table"
+        text = damage.text_of(rng, text)
+        description = "a damaged table"
     raw = text.encode(rng.choice(("utf-8", "utf-8", "utf-8", "utf-8-sig", "utf-16", "latin-1")), "replace")
     return f"{description}, {_write_input(rng, folder / 'in.csv', raw)}"
 
@@ -177,7 +179,8 @@ table = Kind(_make_table, lambda folder: _load_table(folder / "in.csv"), _plain_
 
 def _arrays(rng: random.Random) -> dict[str, np.ndarray]:
     numbers = np.random.default_rng(rng.randrange(2**32))
-    n, shape = rng.choice((2, 7, 50)), rng.choice(((3,), (4, 4), (4, 4, 3), (), (1,)))
+    n = rng.choice((2, 7, 50))
+    shape = rng.choice(((3,), (4, 4), (4, 4, 3), (), (1,)))
     kinds = ("f4", "f8", "u1", "i8", "f2", ">f4", "?", "c8", "S3", "u8")
     x = (numbers.normal(size=(n, *shape)) * 50).astype(rng.choice(kinds[:3] if rng.random() < 0.7 else kinds))
     y = numbers.integers(0, 3, n).astype(rng.choice(("i8", "u1", "i4") if rng.random() < 0.8 else kinds))
@@ -193,11 +196,13 @@ def _arrays(rng: random.Random) -> dict[str, np.ndarray]:
 
 
 def _make_archive(rng: random.Random, folder: Path) -> str:
-    held, arrays = io.BytesIO(), _arrays(rng)
+    held = io.BytesIO()
+    arrays = _arrays(rng)
     if rng.random() < 0.05:
         arrays["x"] = np.array([{"a": 1}, None], dtype=object)
     rng.choice((np.savez, np.savez_compressed))(held, **arrays)
-    raw, path = held.getvalue(), folder / "in.npz"
+    raw = held.getvalue()
+    path = folder / "in.npz"
     if rng.random() < 0.05:
         return _odd_file(rng, path)
     if rng.random() < 0.3:
@@ -243,7 +248,8 @@ def _published() -> list[bytes]:
     numbers = np.random.default_rng(0)
     files = []
     for n in (20, 10):
-        images, labels = numbers.integers(0, 256, (n, 4, 4), np.uint8), numbers.integers(0, 10, n).astype(np.uint8)
+        images = numbers.integers(0, 256, (n, 4, 4), np.uint8)
+        labels = numbers.integers(0, 10, n).astype(np.uint8)
         for array in (images, labels):
             dims = b"".join(d.to_bytes(4, "big") for d in array.shape)
             files.append(bytes([0, 0, 8, array.ndim]) + dims + array.tobytes())

@@ -50,7 +50,8 @@ def findings(name: str, kind: Kind, seed: int, numbers: range, folder: Path) -> 
 
 def _receive(pipe: Connection, name: str, waiting: list[int]) -> Iterator[Finding]:
     """Yield findings until the process has tried all inputs; if it hangs or dies, yield a finding that says so."""
-    number, description = waiting[0], "not yet made"
+    number = waiting[0]
+    description = "not yet made"
     while True:
         if not pipe.poll(LIMIT_S):
             yield Finding(name, number, description, "time", f"not done after {LIMIT_S:g} s")
@@ -94,7 +95,8 @@ def _work(pipe: Connection, name: str, kind: Kind, seed: int, numbers: list[int]
         if outside:
             fault = f"it wrote {outside[0]}"
         if grown > MEMORY_BYTES:
-            outcome, fault = "memory", f"it grew by {grown >> 20} MiB"
+            outcome = "memory"
+            fault = f"it grew by {grown >> 20} MiB"
         if outcome == "accepted" and not fault:
             fault = _wrong(kind, workdir, value)
         os.chdir(folder)

@@ -25,7 +25,9 @@ def _make(rng: random.Random, folder: Path) -> str:
 def _attempt(folder: Path) -> Any:
     argv, environment, name = pickle.loads((folder / "submission").read_bytes())
     (folder / name).mkdir()
-    before, stdout, stderr = dict(os.environ), io.StringIO(), io.StringIO()
+    before = dict(os.environ)
+    stdout = io.StringIO()
+    stderr = io.StringIO()
     os.chdir(folder / name)
     os.environ.update(environment)
     try:

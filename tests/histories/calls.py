@@ -23,7 +23,10 @@ class Track:
     """A stream with arrays of its own. A rank has two tracks, which never wait for each other."""
 
     def __init__(self, comm: Any, xp: Any, draw: random.Random, stream: Any):
-        self.comm, self.xp, self.draw, self.stream = comm, xp, draw, stream
+        self.comm = comm
+        self.xp = xp
+        self.draw = draw
+        self.stream = stream
         self.seen: list[Any] = []
         n = comm.size * draw.choice([3, 64, 200])
         with stream:
@@ -52,7 +55,9 @@ class Track:
         self.look_at(x)
 
     def draw_collective(self) -> Any:
-        comm, op, root = self.comm, self.draw.choice(["sum", "max"]), self.draw.randrange(self.comm.size)
+        comm = self.comm
+        op = self.draw.choice(["sum", "max"])
+        root = self.draw.randrange(self.comm.size)
         algorithm = self.draw.choice(["auto", "auto", "ring", "halving_doubling"])
 
         def in_two_halves(x: Any) -> None:
@@ -90,8 +95,10 @@ class Track:
 
     def messages(self) -> None:
         """Send some arrays around a ring, each into an array that was in use just before, or into host memory."""
-        comm, shift = self.comm, self.draw.randrange(1, self.comm.size)
-        to, source = (comm.rank + shift) % comm.size, (comm.rank - shift) % comm.size
+        comm = self.comm
+        shift = self.draw.randrange(1, self.comm.size)
+        to = (comm.rank + shift) % comm.size
+        source = (comm.rank - shift) % comm.size
         for _ in range(self.draw.randint(1, 3)):
             sent, received = self.draw.sample(self.arrays, 2)
             self.look_at(self.changed(received))
@@ -114,7 +121,8 @@ class Track:
 
 def run(comm: Any, xp: Any, seed: int) -> list[np.ndarray]:
     """Make the calls of this seed, which are the same on all ranks and for both libraries. Return what this rank saw."""
-    draw, background = random.Random(seed), Background()
+    draw = random.Random(seed)
+    background = Background()
     takes_default_stream = draw.random() < 0.5
     streams: list[Any] = [contextlib.nullcontext()] * 2
     if xp is not np:

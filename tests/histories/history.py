@@ -63,7 +63,8 @@ def check(seed: int, world: Any = None) -> None:
 
     world: a communicator of processes that have called `take_gpu`; by default the ranks are threads.
     """
-    cupy, job = device.library("cupy"), job_of(seed, world)
+    cupy = device.library("cupy")
+    job = job_of(seed, world)
     flags = "" if seed % TRAINS_EVERY else training.flags_of(seed)
 
     def on_all_ranks(xp: Any) -> list[list[np.ndarray]]:

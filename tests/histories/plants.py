@@ -36,7 +36,8 @@ def _site() -> str:
 @contextlib.contextmanager
 def ignoring(is_ignored: Callable[[str], bool]) -> Iterator[set[str]]:
     """Ignore the waits of the chosen sites. Yield a set that collects all sites that wait."""
-    runtime, sites = device.library("cupy").cuda.runtime, set[str]()
+    runtime = device.library("cupy").cuda.runtime
+    sites = set[str]()
 
     def filtered(wait: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any) -> Any:

@@ -25,7 +25,8 @@ SHORT = {"context": 8, "batch": 2, "steps": 1}
 
 def model_of(tmp_path, tokens, added=(), listed=()):
     """Write a Llama with so many tokens. Its tokenizer has bytes and `added`; tokenizer_config.json also has `listed`."""
-    folder, table = tmp_path / "model", np.random.default_rng(0).standard_normal((tokens, 16))
+    folder = tmp_path / "model"
+    table = np.random.default_rng(0).standard_normal((tokens, 16))
     folder.mkdir()
     folder_of(
         folder, {"model.embed_tokens.weight": table, "lm_head.weight": table}, vocab_size=tokens, max_position_embeddings=16
@@ -70,7 +71,8 @@ def test_json_needs_no_token_that_the_model_lacks(tmp_path):
 def test_the_end_of_a_text_within_json_is_no_complete_answer(tmp_path):
     pytest.importorskip("llguidance")
     folder = str(model_of(tmp_path, 257, ["<end>"])[0])
-    engine, ended = Engine(restore(folder)), {}
+    engine = Engine(restore(folder))
+    ended = {}
     engine.grammars = JsonGrammars(load_tokenizer(folder, 257).source, 257, [256])
     for id, text in enumerate(("end", "<end>")):
         engine.submit(id, GenerationRequest((97,), 12, 1e-320, stop=((256,),), json_schema=json.dumps({"const": text})))

@@ -39,7 +39,8 @@ def outputs(run, axes, requests):
     """The outputs of each request, which all ranks must agree on."""
 
     def program(mesh):
-        engine, by_request = Engine(restore(run, mesh)), [[] for _ in requests]
+        engine = Engine(restore(run, mesh))
+        by_request = [[] for _ in requests]
         engine.grammars = JsonGrammars(bytes_tokenizer(), 256, [10])
         for id, request in enumerate(requests):
             engine.submit(id, request)
@@ -66,7 +67,8 @@ def test_an_answer_has_no_blank_before_its_first_word(run, tmp_path):
     tokenizers = pytest.importorskip("tokenizers")
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel({f"\u2581w{i}": i for i in range(256)}, "\u2581w0"))
     words.decoder = tokenizers.decoders.Metaspace()  # as in Llama 2 and Mistral
-    copy, question = shutil.copytree(run, tmp_path / "run"), [{"role": "user", "content": "hi"}]
+    copy = shutil.copytree(run, tmp_path / "run")
+    question = [{"role": "user", "content": "hi"}]
     words.save(str(copy / "tokenizer.json"))
     continued = "".join(hpcai.complete(copy, "u:hi\na:", most=3, temperature=1))
     assert " " + "".join(hpcai.complete(copy, question, most=3, temperature=1)) == continued

@@ -20,7 +20,8 @@ CONTEXT = random_gpt.SHAPE.context
 
 def requests(count, seed=0):
     """Greedy and seeded requests of all lengths."""
-    rng, generated = np.random.default_rng(seed), []
+    rng = np.random.default_rng(seed)
+    generated = []
     for i in range(count):
         length = int(rng.integers(1, CONTEXT))
         most = int(min(rng.integers(1, 12), CONTEXT - length + 1))
@@ -86,7 +87,8 @@ def test_any_mesh_gives_the_text_of_one_rank(known, mesh):
 
 @pytest.mark.parametrize("mesh", ["tp=3", "tp=2,pp=2"])
 def test_batching_changes_no_bit_on_a_mesh_either(known, mesh):
-    batch, shape = known[0][:40], random_gpt.SHAPE._replace(width=48, heads=6, tokens=258)
+    batch = known[0][:40]
+    shape = random_gpt.SHAPE._replace(width=48, heads=6, tokens=258)
 
     def program(mesh, *settings):
         slots, most_rows, order = settings
@@ -119,7 +121,8 @@ def gap(restored, tokens, request):
 @pytest.mark.parametrize("shape", [{}, {"norm": "rms", "tied": True}, {"width": 40, "heads": 2, "layers": 3, "gelu": "tanh"}])
 def test_each_length_of_the_context_gives_the_scores_of_training(shape):
     restored = random_gpt.restored(shape=random_gpt.SHAPE._replace(**shape))
-    engine, tokens = Engine(restored, slots=2), np.random.default_rng(1).integers(0, 256, CONTEXT).tolist()
+    engine = Engine(restored, slots=2)
+    tokens = np.random.default_rng(1).integers(0, 256, CONTEXT).tolist()
     expected = scores(restored, tokens).astype(np.float64)
     expected -= np.log(np.exp(expected).sum(1, keepdims=True))
     for length in range(1, CONTEXT + 1):
@@ -130,7 +133,8 @@ def test_each_length_of_the_context_gives_the_scores_of_training(shape):
 
 
 def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
-    restored, text = random_gpt.restored(), [1]
+    restored = random_gpt.restored()
+    text = [1]
     outputs = answers(Engine(restored), [GenerationRequest((1,), CONTEXT)])[0]
     assert len(outputs) == CONTEXT
     for token, _ in outputs:
@@ -139,7 +143,8 @@ def test_a_long_answer_is_that_of_computing_all_anew_for_each_token():
 
 
 def test_a_text_ends_with_a_stop_sequence_of_its_own_tokens():
-    engine, prompt = Engine(random_gpt.restored()), (5, 6, 7)
+    engine = Engine(random_gpt.restored())
+    prompt = (5, 6, 7)
     whole = [token for token, _ in answers(engine, [GenerationRequest(prompt, 12)])[0]]
     end = tuple(whole[3:5])
     first = next(i for i in range(12) if tuple(whole[i : i + 2]) == end) + 2
@@ -156,10 +161,12 @@ def test_a_text_ends_with_a_stop_sequence_of_its_own_tokens():
 
 @pytest.mark.parametrize("mesh", ["", "pp=2"])
 def test_cancelled_requests_free_their_pages_at_once_and_change_nothing(known, mesh):
-    batch, expected = known[0][:30], known[1][:30]
+    batch = known[0][:30]
+    expected = known[1][:30]
 
     def program(mesh):
-        engine, generated = Engine(random_gpt.restored(mesh), slots=8, most_rows=16), [[] for _ in batch]
+        engine = Engine(random_gpt.restored(mesh), slots=8, most_rows=16)
+        generated = [[] for _ in batch]
         for i, request in enumerate(batch):
             engine.submit(i, request)
         for i in range(1000, 1100):

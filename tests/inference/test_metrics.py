@@ -50,7 +50,8 @@ def test_metrics_of_classes_are_those_of_sklearn(classes):
     y = rng.normal(size=(400, classes)) + 2 * np.eye(classes)[target]
     first, *others = counted(3, y, target, classes)
     assert all(other_summary == first for other_summary in others)
-    labels, predicted = np.arange(classes), y.argmax(1)
+    labels = np.arange(classes)
+    predicted = y.argmax(1)
     expected = sklearn.precision_recall_fscore_support(target, predicted, labels=labels, zero_division=0)
     for key, values in zip(("precision", "recall", "f1", "support"), expected, strict=True):
         np.testing.assert_allclose([entry[key] for entry in first["classes"]], values, rtol=1e-15)
@@ -119,7 +120,8 @@ def test_a_finished_run_whose_summary_is_gone_is_evaluated_again(tmp_path):
 
 
 def test_counts_of_lost_ranks_are_computed_again(tmp_path, monkeypatch):
-    first, finish = trained(tmp_path, run="first"), loop.finish
+    first = trained(tmp_path, run="first")
+    finish = loop.finish
 
     def after_others_failed(run):
         run.evaluated.counts[:] = 0  # what others had is not here
@@ -158,7 +160,8 @@ class Several:
     """Three quantities of a point, far from 0 compared with how they vary."""
 
     def __init__(self, x):
-        self.x, self.y = x, 1e6 + x[:, :3] * [1.0, 2.0, 30.0]
+        self.x = x
+        self.y = 1e6 + x[:, :3] * [1.0, 2.0, 30.0]
 
     def __len__(self):
         return len(self.x)
@@ -178,7 +181,9 @@ def test_several_outputs_come_to_the_means_of_each(tmp_path, ranks):
     finished = trained(
         tmp_path, ranks, model, (Several(x[:200]), Several(x[200:])), dtype="f64", optimizer="sgd", lr=0.2, steps=200
     )
-    target, predicted, last = Several(x[200:]).y, finished.scores(x[200:]), finished.history[-1]
+    target = Several(x[200:]).y
+    predicted = finished.scores(x[200:])
+    last = finished.history[-1]
     assert last["test_mae"] == pytest.approx(sklearn.mean_absolute_error(target, predicted), rel=1e-9)
     assert last["test_rmse"] == pytest.approx(sklearn.root_mean_squared_error(target, predicted), rel=1e-9)
     assert last["test_r2"] == pytest.approx(sklearn.r2_score(target, predicted), rel=1e-9)
@@ -187,7 +192,8 @@ def test_several_outputs_come_to_the_means_of_each(tmp_path, ranks):
 
 
 def of(y, target, unit=1.0, parts=1):
-    model, moments = nn.softmax((1,), 1, nn.mean_squared_error()), []
+    model = nn.softmax((1,), 1, nn.mean_squared_error())
+    moments = []
     for i in range(parts):
         accumulator = metrics.MetricAccumulator(model, 0)
         accumulator.add(y[i::parts], target[i::parts])
@@ -204,7 +210,8 @@ def test_r2_of_equal_targets_and_of_one_sample():
 
 
 def test_targets_of_one_dim_are_those_of_one_output():
-    y, target = np.array([[1.0], [2.0], [4.0]]), np.array([1, 2, 3])
+    y = np.array([[1.0], [2.0], [4.0]])
+    target = np.array([1, 2, 3])
     assert of(y, target) == of(y.reshape(-1), target) == of(y, target.reshape(-1, 1) * 1.0)
     assert of(y, np.ones((3, 2))) == {}
 
@@ -213,7 +220,8 @@ def test_r2_of_targets_far_from_zero_keeps_its_digits():
     rng = np.random.default_rng(0)
     target = rng.normal(size=(1000, 1))
     y = target + 0.1 * rng.normal(size=target.shape)
-    near, far = of(y, target, parts=7), of(y + 2.0**30, target + 2.0**30, parts=7)
+    near = of(y, target, parts=7)
+    far = of(y + 2.0**30, target + 2.0**30, parts=7)
     assert far["test_r2"] == pytest.approx(near["test_r2"], rel=1e-6)
     assert near == pytest.approx(of(y, target), rel=1e-12)
     assert of(y, target, unit=50.0)["test_mae"] == pytest.approx(50 * near["test_mae"])

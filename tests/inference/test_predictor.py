@@ -18,7 +18,10 @@ def test_an_evaluation_reads_few_batches_ahead_and_has_the_scores_of_the_run(tmp
     path, run = trained.trained(tmp_path, "mlp", "digits", hidden=(8, 8))
 
     def program(mesh):
-        restored, read, scores, ahead = restore(path, mesh), [], [], []
+        restored = restore(path, mesh)
+        read = []
+        scores = []
+        ahead = []
         x = (X * restored.encoding["scale"] + restored.encoding["shift"]).astype(np.float32)
 
         def batches():

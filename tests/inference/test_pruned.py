@@ -15,7 +15,8 @@ def small_ones_too(monkeypatch):
 
 def pruned(restored, density):
     """The model with that share of the weights of each matrix."""
-    rng, params = np.random.default_rng(0), []
+    rng = np.random.default_rng(0)
+    params = []
     for layer, own in zip(restored.model.layers, restored.params, strict=True):
         kept = {key: x * (rng.random(x.shape) < (density if key == layer.matrix else 1)) for key, x in own.items()}
         params.append({key: x.astype(np.float32) for key, x in kept.items()})
@@ -25,7 +26,8 @@ def pruned(restored, density):
 @pytest.mark.parametrize("norm", ["layer", "rms"])
 def test_a_gpt_continues_texts_as_with_the_dense_kernel(norm):
     dense = pruned(random_gpt.restored(shape=random_gpt.SHAPE._replace(norm=norm)), 0.1)
-    quick, generated = with_sparse_kernels(dense), []
+    quick = with_sparse_kernels(dense)
+    generated = []
     matrices = [own[layer.matrix] for layer, own in zip(quick.model.layers, quick.params, strict=True) if layer.matrix]
     assert matrices
     assert all(callable(matrix) for matrix in matrices)

@@ -18,7 +18,8 @@ def table(folder):
 
 def test_rows_of_arrays(tmp_path):
     path, run = trained.trained(tmp_path, "mlp", trained.points(), hidden=(4,))
-    x, restored = np.random.default_rng(0).standard_normal((1500, 2)), restore(path)
+    x = np.random.default_rng(0).standard_normal((1500, 2))
+    restored = restore(path)
     assert np.allclose(scores(restored, x), run.scores(x), atol=1e-6)
     assert (predictions(restored, scores(restored, x)) == run.predict(x)).all()
     assert class_names(restored) == ["ash", "elm", "oak"]
@@ -28,7 +29,8 @@ def test_rows_of_arrays(tmp_path):
 def test_columns_of_a_table_are_scaled_here(tmp_path):
     path, _ = trained.trained(tmp_path, "softmax", table(tmp_path), label_column="size", categorical_columns=("kind",), steps=1)
     restored = restore(path)
-    names, scale = restored.encoding["columns"], restored.encoding["columns"][:2]
+    names = restored.encoding["columns"]
+    scale = restored.encoding["columns"][:2]
     assert [column["name"] for column in names] == ["a", "b", "kind"]
     raw = np.array([[0.5, 2e5, 0, 1, 0]])
     seen = np.array([[*((raw[0, i] - scale[i]["mean"]) / scale[i]["deviation"] for i in range(2)), 0, 1, 0]])

@@ -61,7 +61,8 @@ TOKENS = np.random.default_rng(0).integers(0, 256, CONTEXT)
 
 
 def runner_scores(restored, quantize):
-    runner, positions = ModelRunner(restored, 3, quantize), np.arange(CONTEXT)
+    runner = ModelRunner(restored, 3, quantize)
+    positions = np.arange(CONTEXT)
     rows = TokenBatch(TOKENS, 0 * positions, positions, positions, np.int32([[2, 0, 1]]))
     return runner.score(runner.run(runner.embed(rows), rows), rows)
 
@@ -70,7 +71,8 @@ def runner_scores(restored, quantize):
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("mesh", ["tp=1", "tp=2"])
 def test_scores_differ_from_the_model_by_the_error_of_the_format(model, mesh):
-    exact, limits = scores(MODELS[model](), TOKENS), {"": 1e-5, "bf16": 0.05, "int8": 0.1, "int4": 0.6}
+    exact = scores(MODELS[model](), TOKENS)
+    limits = {"": 1e-5, "bf16": 0.05, "int8": 0.1, "int4": 0.6}
     computed = trained.on_mesh(mesh, lambda mesh: [runner_scores(MODELS[model](mesh), quantize) for quantize in limits])[0]
     errors = [np.linalg.norm(actual - exact) / np.linalg.norm(exact) for actual in computed]
     assert errors == sorted(set(errors))
@@ -106,7 +108,8 @@ def test_other_requests_and_guesses_change_no_bit(quantize, mesh):
 def test_right_guesses_save_steps():
     steps = []
     for speculate in (0, 3):
-        engine, outputs = Engine(random_gpt.restored(), speculate=speculate), []
+        engine = Engine(random_gpt.restored(), speculate=speculate)
+        outputs = []
         engine.submit(0, GenerationRequest((1, 2), CONTEXT - 1))
         while engine.busy:
             outputs.append(engine.step())

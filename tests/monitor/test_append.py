@@ -54,7 +54,8 @@ def test_a_stale_file_handle_is_reopened(tmp_path, capsys):
     stale = log._file
 
     class Stale:
-        fileno, close = stale.fileno, stale.close
+        fileno = stale.fileno
+        close = stale.close
 
         def write(self, content):
             raise OSError(116, "Stale file handle")

@@ -144,7 +144,8 @@ def test_ranks_of_a_machine_count_its_energy_once(mapping):
 
 
 def test_one_machine_without_counters_is_no_part_of_a_sum():
-    known, unknown = Reading({("processors", "p0"): 3.0}), Reading({}, "no rights")
+    known = Reading({("processors", "p0"): 3.0})
+    unknown = Reading({}, "no rights")
     assert sum_over_machines([("a", known), ("b", unknown)]) == {"not_measured": "no rights"}
     assert with_rates({"not_measured": "no rights"}, 10, 100, 400.0) == {"not_measured": "no rights"}
 
@@ -160,7 +161,8 @@ def test_shares_of_steps_and_samples_and_carbon_only_if_its_intensity_is_given()
 @pytest.fixture
 def nvml(monkeypatch):
     """A made-up pynvml: its GPUs' millijoules by address."""
-    module, gpus = types.ModuleType("pynvml"), {"0000:17:00.0": 1000}
+    module = types.ModuleType("pynvml")
+    gpus = {"0000:17:00.0": 1000}
 
     class NVMLError(Exception):
         pass
@@ -170,8 +172,10 @@ def nvml(monkeypatch):
             raise NVMLError("Not Supported")
         return gpus[address]
 
-    module.NVMLError, module.nvmlInit = NVMLError, lambda: None
-    module.nvmlDeviceGetHandleByPciBusId, module.nvmlDeviceGetTotalEnergyConsumption = str, consumption
+    module.NVMLError = NVMLError
+    module.nvmlInit = lambda: None
+    module.nvmlDeviceGetHandleByPciBusId = str
+    module.nvmlDeviceGetTotalEnergyConsumption = consumption
     monkeypatch.setitem(sys.modules, "pynvml", module)
     return gpus
 

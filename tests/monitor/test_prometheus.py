@@ -75,7 +75,8 @@ def test_the_file_has_the_numbers_of_events(tmp_path):
 
 
 def test_a_run_that_ends_well_leaves_no_file_and_no_port(tmp_path, capsys, monkeypatch):
-    path, seen = tmp_path / "a.prom", []
+    path = tmp_path / "a.prom"
+    seen = []
     inner = step_functions.train_step
 
     def train_step(replica, *arguments):
@@ -118,7 +119,8 @@ def test_a_failed_run_leaves_its_error_and_a_preempted_run_leaves_no_file(tmp_pa
 
 
 def test_a_missing_folder_is_created(tmp_path):
-    path, away = tmp_path / "folder" / "a.prom", tmp_path / "away"
+    path = tmp_path / "folder" / "a.prom"
+    away = tmp_path / "away"
     path.parent.touch()
     sink = Prometheus("a", path, None, lambda: Wait(0.0, []))
     sink.open(ABOUT)

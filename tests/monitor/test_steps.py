@@ -52,7 +52,8 @@ def test_resuming_keeps_the_complete_lines_up_to_its_step(tmp_path):
 
 
 def test_steps_that_a_checkpoint_has_are_in_the_metrics_before_it(tmp_path, monkeypatch):
-    flushed, real = [], saving.Saver.save
+    flushed = []
+    real = saving.Saver.save
 
     def save(self, state, step):
         if self.comm.rank == 0:
@@ -69,12 +70,15 @@ def test_lines_that_could_not_be_written_follow_later_with_one_warning(tmp_path,
     real = metrics._file
 
     class Full:
-        left, fileno, close = 5, real.fileno, real.close
+        left = 5
+        fileno = real.fileno
+        close = real.close
 
         def write(self, content):
             if not self.left:
                 raise OSError(28, os.strerror(28))
-            written, self.left = real.write(content[: self.left]), 0
+            written = real.write(content[: self.left])
+            self.left = 0
             return written
 
     metrics._file = Full()
@@ -97,7 +101,9 @@ def test_a_run_whose_disk_is_full_goes_on_to_its_end(tmp_path, capsys, monkeypat
         (disk / "filler").write_bytes(b"x" * (os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize))
         monkeypatch.setattr(LocalStore, "free_bytes", lambda store: None)  # as with a quota, which shows only in a write
         capsys.readouterr()
-        chosen, calls, real = options(disk, *flags, "--steps", "100", "--resume", "auto"), [], saving.Saver.save
+        chosen = options(disk, *flags, "--steps", "100", "--resume", "auto")
+        calls = []
+        real = saving.Saver.save
         monkeypatch.setattr(saving.Saver, "save", lambda saver, state, step: calls.append(step) or real(saver, state, step))
 
         def program(comm):
@@ -207,7 +213,8 @@ def test_ranks_keep_the_last_steps_until_they_are_the_first(tmp_path, monkeypatc
 
     threads.run(2, program)
     assert steps(tmp_path / "run" / "metrics.jsonl") == []
-    first, second = reporters[0], reporters[1]
+    first = reporters[0]
+    second = reporters[1]
     first.run.events._metrics._records.clear()
     first.run.events.close()
     second.run.switch_to(threads.alone(), 3)

@@ -111,11 +111,14 @@ def _judged(sample: list[Fault], copies: list[Path], coverage: selection.Coverag
 
 def _in_turn(sample: list[Fault], copies: list[Path], judge: Callable[[Fault, Path], str]) -> list[Verdict]:
     free = list(copies)
-    began, done = time.monotonic(), 0
+    began = time.monotonic()
+    done = 0
 
     def planted(fault: Fault) -> Verdict:
         nonlocal done
-        copy, start, source = free.pop(), time.monotonic(), (ROOT / fault.file).read_text()
+        copy = free.pop()
+        start = time.monotonic()
+        source = (ROOT / fault.file).read_text()
         (copy / fault.file).write_text(fault.planted(source))
         try:
             caught = judge(fault, copy)

@@ -24,13 +24,25 @@ from tests.cuda.emulator import KEPT, ROOT
 from tests.mutants.__main__ import copied
 from tests.mutants.kernels import Fault
 
-PIECES, WARP, ROWS = "cuda/pieces.hpp", "cuda/warp.hpp", "cuda/rows.hpp"
-FOLD, CODECS, INTEGERS, OF_ROWS = "cuda/fold.cu", "cuda/codecs.cu", "cuda/integers.cu", "cuda/rows.cu"
-OPTIMIZERS, SEQUENCE, SELECT = "cuda/optimizers.cu", "cuda/sequence.cu", "cuda/select.cu"
-ATTENTION, ORTHONORMAL = "cuda/attention.cu", "cuda/orthonormal.cu"
-LLAMA, IMAGES = "cuda/llama.cu", "cuda/images.cu"
-PAYLOADS, GROUPS, RAILS = "cuda/payloads.hpp", "cuda/groups.cu", "cuda/rails.cu"
-SCAN, LOW_RANK = "cuda/scan.hpp", "cuda/low_rank.cu"
+PIECES = "cuda/pieces.hpp"
+WARP = "cuda/warp.hpp"
+ROWS = "cuda/rows.hpp"
+FOLD = "cuda/fold.cu"
+CODECS = "cuda/codecs.cu"
+INTEGERS = "cuda/integers.cu"
+OF_ROWS = "cuda/rows.cu"
+OPTIMIZERS = "cuda/optimizers.cu"
+SEQUENCE = "cuda/sequence.cu"
+SELECT = "cuda/select.cu"
+ATTENTION = "cuda/attention.cu"
+ORTHONORMAL = "cuda/orthonormal.cu"
+LLAMA = "cuda/llama.cu"
+IMAGES = "cuda/images.cu"
+PAYLOADS = "cuda/payloads.hpp"
+GROUPS = "cuda/groups.cu"
+RAILS = "cuda/rails.cu"
+SCAN = "cuda/scan.hpp"
+LOW_RANK = "cuda/low_rank.cu"
 
 TESTS = {
     PIECES: ["test_fold.py"],
@@ -147,7 +159,9 @@ def main() -> int:
     options = parser.parse_args()
     of_files = [[fault for fault in planted(file) if options.what in fault.description] for file in TESTS if options.only in file]
     chosen = _in_turn(*of_files)[options.first - 1 :]
-    folder, missed, tried = Path(tempfile.mkdtemp(prefix="hpcai-cuda-")), 0, set[str]()
+    folder = Path(tempfile.mkdtemp(prefix="hpcai-cuda-"))
+    missed = 0
+    tried = set[str]()
     try:
         copy = copied(folder / "tree")
         if KEPT.exists():

@@ -18,13 +18,25 @@ from typing import NamedTuple
 
 from tests.mutants.__main__ import copied
 
-BLOCKS, INTEGERS = "include/hpcai/blocks.hpp", "include/hpcai/integers.hpp"
-FOLD, FOLD_RANKS = "include/hpcai/fold.hpp", "include/hpcai/fold_ranks.hpp"
-HALF, FP8 = "include/hpcai/half.hpp", "include/hpcai/fp8.hpp"
-SIMD, COMPRESS, ROWS = "cpu/fold_simd.hpp", "cpu/compress.cpp", "cpu/rows.hpp"
-ATTENTION, PRODUCTS, NODE, SIGNATURE = "cpu/attention.hpp", "cpu/products.hpp", "cpu/node/node.cpp", "cpu/signature.cpp"
-WORK, BARRIER, ATTACH = "cpu/node/work.hpp", "cpu/node/barrier.cpp", "cpu/node/attach.cpp"
-HEAP, RING, FAST_PATH = "cpu/node/heap.cpp", "cpu/node/ring.cpp", "cpu/node/python.cpp"
+BLOCKS = "include/hpcai/blocks.hpp"
+INTEGERS = "include/hpcai/integers.hpp"
+FOLD = "include/hpcai/fold.hpp"
+FOLD_RANKS = "include/hpcai/fold_ranks.hpp"
+HALF = "include/hpcai/half.hpp"
+FP8 = "include/hpcai/fp8.hpp"
+SIMD = "cpu/fold_simd.hpp"
+COMPRESS = "cpu/compress.cpp"
+ROWS = "cpu/rows.hpp"
+ATTENTION = "cpu/attention.hpp"
+PRODUCTS = "cpu/products.hpp"
+NODE = "cpu/node/node.cpp"
+SIGNATURE = "cpu/signature.cpp"
+WORK = "cpu/node/work.hpp"
+BARRIER = "cpu/node/barrier.cpp"
+ATTACH = "cpu/node/attach.cpp"
+HEAP = "cpu/node/heap.cpp"
+RING = "cpu/node/ring.cpp"
+FAST_PATH = "cpu/node/python.cpp"
 
 
 class Fault(NamedTuple):

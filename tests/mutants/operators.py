@@ -81,7 +81,8 @@ def faults(root: Path, file: str) -> list[Fault]:
 
 class _Finder:
     def __init__(self, file: str, text: str):
-        self.file, self.text = file, text
+        self.file = file
+        self.text = text
         self.begins = [0]
         for line in text.splitlines(keepends=True):
             self.begins.append(self.begins[-1] + len(line))
@@ -133,7 +134,8 @@ class _Finder:
 
     def _operator(self, left: ast.AST, right: ast.AST, old: str, new: str) -> Iterator[Fault]:
         """Yield a fault for the operator between two expressions. Brackets, comments and line ends may surround it."""
-        start, end = self._place(left)[1], self._place(right)[0]
+        start = self._place(left)[1]
+        end = self._place(right)[0]
         at = self.text.find(old, start, end)
         if at >= 0 and "#" not in self.text[start:end]:
             yield self._replacement(at, at + len(old), new)

@@ -40,7 +40,8 @@ class Coverage(NamedTuple):
         if not covering and line in lines:
             covering = {test for tests in lines.values() for test in tests if test}
         own_tests = str(Path("tests", *Path(file).parts[1:-1], f"test_{Path(file).stem}"))
-        chosen, total = [], 0.0
+        chosen = []
+        total = 0.0
         for test in sorted(covering, key=lambda test: (not test.startswith(own_tests), self.seconds.get(test, 1.0))):
             total += min(self.seconds.get(test, 1.0), MOST_S)
             if total <= budget_s:
@@ -137,7 +138,8 @@ def pytest_sessionfinish():
     if _watch is None:
         return
     _watch.stop()
-    data, root = _watch.get_data(), Path.cwd()
+    data = _watch.get_data()
+    root = Path.cwd()
     names = sorted(data.measured_contexts())
     places = {name: i for i, name in enumerate(names)}
     lines = {

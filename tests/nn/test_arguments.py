@@ -10,7 +10,9 @@ from hpcai.nn.layers import Parameter
 from hpcai.nn.sequence import BatchPosition
 from tests.guarded import FORMS, assert_checked
 
-ROWS, WIDTH, CONTEXT = 6, 4, 3
+ROWS = 6
+WIDTH = 4
+CONTEXT = 3
 IMAGE = (2, 5, 4, 2)
 
 

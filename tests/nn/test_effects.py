@@ -10,7 +10,8 @@ from hpcai.nn.gpt import Shape, gpt
 from hpcai.nn.quantising import Ranges
 
 RNG = np.random.default_rng(0)
-Y, LABELS = RNG.normal(size=(5, 4)) * 2, np.array([0, 3, 1, 1, 2])
+Y = RNG.normal(size=(5, 4)) * 2
+LABELS = np.array([0, 3, 1, 1, 2])
 
 
 def log_softmax(y):
@@ -33,7 +34,8 @@ def slopes(loss, y):
 
 
 def divergence(t, y, heat):
-    p, q = log_softmax(t / heat), log_softmax(y / heat)
+    p = log_softmax(t / heat)
+    q = log_softmax(y / heat)
     return (np.exp(p) * (p - q)).sum()
 
 
@@ -63,7 +65,8 @@ def test_a_teacher_has_its_weight_and_temperature(heat, weight):
     def reference(y):
         return (1 - weight) * entropy(y) + weight * heat**2 * divergence(TEACHER, y, heat)
 
-    loss, dy = teacher.taught(nn.softmax_cross_entropy(), lambda x: TEACHER[x], heat, weight), np.empty_like(Y)
+    loss = teacher.taught(nn.softmax_cross_entropy(), lambda x: TEACHER[x], heat, weight)
+    dy = np.empty_like(Y)
     actual, _ = loss.in_training(dy, Y.copy(), np.arange(5), LABELS, 0.5)
     assert actual == pytest.approx(reference(Y))
     assert np.allclose(dy, 0.5 * slopes(reference, Y), atol=1e-7)
@@ -74,7 +77,8 @@ def test_sparse_models_are_sums_over_features_and_pairs(tmp_path, model):
     x = np.where(RNG.random((60, 7)) < 0.4, RNG.normal(size=(60, 7)), 0).round(3)
     lines = (f"{i % 2} " + " ".join(f"{k + 1}:{row[k]}" for k in np.flatnonzero(row)) for i, row in enumerate(x))
     (tmp_path / "data.svm").write_text("\n".join(lines) + "\n")
-    data, options = f"svmlight:{tmp_path / 'data.svm'}", {"factors": 3} if model == "fm" else {}
+    data = f"svmlight:{tmp_path / 'data.svm'}"
+    options = {"factors": 3} if model == "fm" else {}
     run = hpcai.fit(model, data, epochs=20, batch=8, lr=0.1, run_dir=str(tmp_path / "run"), **options)
     p = {name.partition(".")[2]: value.astype(float) for name, value in run.parameters.items()}
     first = len(p["weight"]) - 7  # features may count from 0 or 1
@@ -91,7 +95,8 @@ def test_sparse_models_are_sums_over_features_and_pairs(tmp_path, model):
 
 def test_a_mean_is_over_samples_even_with_several_regression_targets(tmp_path):
     """Of |p - target|^2 / 2 the gradient is p - target; parts of a batch are of different lengths."""
-    x, target = RNG.normal(size=(11, 3)), RNG.normal(size=(11, 2))
+    x = RNG.normal(size=(11, 3))
+    target = RNG.normal(size=(11, 2))
 
     class CustomModel:
         def __init__(self):
@@ -103,7 +108,8 @@ def test_a_mean_is_over_samples_even_with_several_regression_targets(tmp_path):
 
     class Rows:
         def __init__(self, part):
-            self.x, self.target = x[part], target[part]
+            self.x = x[part]
+            self.target = target[part]
 
         def __len__(self):
             return len(self.x)
@@ -151,7 +157,8 @@ def test_the_range_of_inputs_is_that_of_all_micro_batches_of_a_step():
 
 
 def test_the_hidden_layer_of_a_cnn_has_the_requested_width(tmp_path):
-    images, labels = RNG.integers(0, 256, (40, 8, 8)).astype(np.uint8), np.arange(40) % 3
+    images = RNG.integers(0, 256, (40, 8, 8)).astype(np.uint8)
+    labels = np.arange(40) % 3
     options = {"channels": (2,), "steps": 1, "batch": 8, "run_dir": str(tmp_path / "run")}
     for width in None, 7:
         run = hpcai.fit("cnn", (images, labels), hidden_width=width, **options).parameters

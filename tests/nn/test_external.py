@@ -17,7 +17,8 @@ def half_square(params, x, target):
 def evaluated(model, x, target, training=True, scale=1.0):
     """(loss, correct, gradients) of a pass over a batch."""
     flat = models.initialise(model, 0, np.float64)
-    params, caches = models.per_layer(model, flat), models.caches(model)
+    params = models.per_layer(model, flat)
+    caches = models.caches(model)
     y = models.forward(model, params, caches, x, moment=models.BatchPosition(0, 0) if training else None)
     dy = np.empty_like(y)
     loss, correct = model.loss.evaluate(dy, y, target, scale)
@@ -27,7 +28,9 @@ def evaluated(model, x, target, training=True, scale=1.0):
     return loss, correct, grads[0]
 
 
-X, TARGET, W = np.arange(12.0).reshape(4, 3), np.array([[1.0], [2], [0], [5]]), np.array([[0.1], [0.2], [-0.3]])
+X = np.arange(12.0).reshape(4, 3)
+TARGET = np.array([[1.0], [2], [0], [5]])
+W = np.array([[0.1], [0.2], [-0.3]])
 
 
 def test_losses_and_gradients_are_sums_over_samples_times_the_scale():

@@ -28,7 +28,10 @@ def network(change=lambda layer: layer):
 def passes(model, forward=(models.ALL,), backward=(models.ALL,)):
     """Return outputs, the input's gradient and the parameters' gradients, from passes over these spans."""
     flat = models.initialise(model, 0)
-    grads, params, caches, y = np.zeros_like(flat), models.per_layer(model, flat), models.caches(model), X
+    grads = np.zeros_like(flat)
+    params = models.per_layer(model, flat)
+    caches = models.caches(model)
+    y = X
     for span in forward:
         y = models.forward(model, params, caches, y, span)
     dy = np.cos(y)
@@ -78,7 +81,9 @@ def test_weights_may_be_functions():
 
 def test_a_grouped_convolution_is_a_plain_one_with_a_block_diagonal_weight():
     rng = np.random.default_rng(0)
-    x, weight, bias = rng.normal(size=(2, 5, 5, 6)), rng.normal(size=(9 * 2, 12)), rng.normal(size=12)
+    x = rng.normal(size=(2, 5, 5, 6))
+    weight = rng.normal(size=(9 * 2, 12))
+    bias = rng.normal(size=12)
     whole = np.einsum("tigo,gh->tgiho", weight.reshape(9, 2, 3, 4), np.eye(3)).reshape(9 * 6, 12)
     grouped = nn.conv2d("c", 6, 12, groups=3).forward({"weight": weight, "bias": bias}, {}, x)
     np.testing.assert_allclose(grouped, nn.conv2d("c", 6, 12).forward({"weight": whole, "bias": bias}, {}, x))
@@ -86,13 +91,17 @@ def test_a_grouped_convolution_is_a_plain_one_with_a_block_diagonal_weight():
 
 @pytest.mark.parametrize("side", [1, 6])
 def test_per_sample_gradients_of_a_grouped_convolution(side):
-    rng, layer = np.random.default_rng(0), nn.conv2d("c", 16, 8, groups=2)
-    x, dy, each = rng.normal(size=(3, side, side, 16)), rng.normal(size=(3, side, side, 8)), np.empty((3, 72, 8))
+    rng = np.random.default_rng(0)
+    layer = nn.conv2d("c", 16, 8, groups=2)
+    x = rng.normal(size=(3, side, side, 16))
+    dy = rng.normal(size=(3, side, side, 8))
+    each = np.empty((3, 72, 8))
     for i in range(3):
         layer.gradients({}, {"weight": each[i], "bias": np.empty(8)}, {"x": x[i : i + 1]}, dy[i : i + 1])
     terms = per_sample.gradients([per_sample.LayerPass(layer, {"x": x}, dy, 3, WHOLE)])["c.weight"]
     np.testing.assert_allclose(clipping.squared_norms(terms), (each**2).sum((1, 2)))
-    weights, total = np.array([0.5, 0.0, 2.0]), np.empty((72, 8))
+    weights = np.array([0.5, 0.0, 2.0])
+    total = np.empty((72, 8))
     clipping.sum_into(total, terms, weights)
     np.testing.assert_allclose(total, np.tensordot(weights, each, 1))
 

@@ -40,8 +40,11 @@ def own(data=None):
 
 
 def evaluate(model, flat, x, labels, moment=None, defer=False):
-    grads, deferred = np.zeros_like(flat), [] if defer else None
-    params, views, caches = models.per_layer(model, flat), models.per_layer(model, grads), models.caches(model)
+    grads = np.zeros_like(flat)
+    deferred = [] if defer else None
+    params = models.per_layer(model, flat)
+    views = models.per_layer(model, grads)
+    caches = models.caches(model)
     y = models.forward(model, params, caches, x, moment=moment)
     dy = np.empty_like(y)
     loss, _ = model.loss.evaluate(dy, y, labels, 1.0)
@@ -53,8 +56,11 @@ def evaluate(model, flat, x, labels, moment=None, defer=False):
 @pytest.mark.parametrize("defer", [False, True])
 @pytest.mark.parametrize("build", [own, lambda: nn.resnet((8, 8), 10, LOSS, (4, 8), 2, 0.25)], ids=["own", "resnet"])
 def test_gradients_equal_finite_differences(build, defer):
-    model, moment = build(), BatchPosition(3, 5)
-    flat, x, labels = models.initialise(model, 0, np.float64), np.random.default_rng(1).normal(size=(3, 8, 8)), np.arange(3)
+    model = build()
+    moment = BatchPosition(3, 5)
+    flat = models.initialise(model, 0, np.float64)
+    x = np.random.default_rng(1).normal(size=(3, 8, 8))
+    labels = np.arange(3)
     _, grads = evaluate(model, flat, x, labels, moment, defer)
     for slot in model.layout.slots:
         direction = np.zeros_like(flat)
@@ -85,11 +91,14 @@ def torch_scores(torch, p, x):
 @pytest.mark.slow
 def test_loss_and_gradients_equal_pytorchs(tmp_path):
     torch = pytest.importorskip("torch")
-    x, labels = np.random.default_rng(0).standard_normal((40, 11, 14, 3), np.float32), np.arange(40) % 3
+    x = np.random.default_rng(0).standard_normal((40, 11, 14, 3), np.float32)
+    labels = np.arange(40) % 3
     path, _ = trained(tmp_path, "resnet", (x, labels), channels=(8, 24))
-    stored, restored = weights.read(path), restore(path)
+    stored = weights.read(path)
+    restored = restore(path)
     p = {name: torch.tensor(array, dtype=torch.float64, requires_grad=True) for name, array in state_dict(stored).items()}
-    model, flat = restored.model, np.zeros(restored.model.layout.size, np.float32)
+    model = restored.model
+    flat = np.zeros(restored.model.layout.size, np.float32)
     for name, view in arena.views(flat, model.layout).items():
         view[...] = stored.arrays[name]
     loss, grads = evaluate(model, flat, x, labels)
@@ -127,7 +136,8 @@ def dropped(model, x, moment):
 
 
 def test_dropout_depends_on_seed_step_layer_and_position_only():
-    model, x = inferred(nn.dropout(0.25), nn.dropout(rate=0.25), inputs=(10, 20)), np.ones((30, 10, 20), np.float32)
+    model = inferred(nn.dropout(0.25), nn.dropout(rate=0.25), inputs=(10, 20))
+    x = np.ones((30, 10, 20), np.float32)
     whole = dropped(model, x, BatchPosition(4, 0))
     assert (whole != 0).mean() == pytest.approx(0.75**2, abs=0.03)  # the two layers have different masks
     assert whole.mean() == pytest.approx(1, abs=0.05)
@@ -138,7 +148,8 @@ def test_dropout_depends_on_seed_step_layer_and_position_only():
 
 
 def test_dropout_of_tokens_counts_whole_sequences():
-    model, x = inferred(nn.embedding("e", 9, 6, 4), nn.dropout("drop", 0.5), inputs=(4,)), np.arange(20).reshape(5, 4) % 9
+    model = inferred(nn.embedding("e", 9, 6, 4), nn.dropout("drop", 0.5), inputs=(4,))
+    x = np.arange(20).reshape(5, 4) % 9
     np.testing.assert_array_equal(dropped(model, x[2:], BatchPosition(0, 2)), dropped(model, x, BatchPosition(0, 0))[8:])
 
 

@@ -43,7 +43,8 @@ def test_backward_equals_finite_differences(name):
     layer, shape = LAYERS[name]
     rng = np.random.default_rng(0)
     x = rng.permutation(np.prod(shape)).reshape(shape) / 7 - 2.03  # no ties, nothing at a kink
-    params, cache = random_params(layer, 1), {}
+    params = random_params(layer, 1)
+    cache = {}
     weights = rng.normal(size=layer.forward(params, {}, x).shape)
 
     def objective():
@@ -67,10 +68,14 @@ def test_backward_equals_finite_differences(name):
 @pytest.mark.parametrize("name", LAYERS)
 def test_on_a_device_a_layer_gives_the_same(name):
     layer, shape = LAYERS[name]
-    rng, params, outputs = np.random.default_rng(0), random_params(layer, 1), []
-    x, dy = rng.normal(size=shape), None
+    rng = np.random.default_rng(0)
+    params = random_params(layer, 1)
+    outputs = []
+    x = rng.normal(size=shape)
+    dy = None
     for variant in (layer, device.across(layer)):
-        cache, grads = {}, {key: np.full_like(p, np.nan) for key, p in params.items()}
+        cache = {}
+        grads = {key: np.full_like(p, np.nan) for key, p in params.items()}
         y = variant.forward(params, cache, x)
         dy = rng.normal(size=y.shape) if dy is None else dy
         outputs.append([y.copy(), backward(variant, params, grads, cache, dy), *grads.values()])
@@ -82,10 +87,12 @@ def test_on_a_device_a_layer_gives_the_same(name):
 def test_smaller_batches_reuse_the_cache_without_trace(name):
     layer, shape = EVERYWHERE[name]
     rng = np.random.default_rng(2)
-    params, cache = random_params(layer, 1), {}
+    params = random_params(layer, 1)
+    cache = {}
     for b in (shape[0], 1, shape[0] + 2, 0, shape[0]):
         x = rng.normal(size=(b, *shape[1:]))
-        y, fresh = layer.forward(params, cache, x), layer.forward(params, {}, x)
+        y = layer.forward(params, cache, x)
+        fresh = layer.forward(params, {}, x)
         np.testing.assert_array_equal(y, fresh)
         grads = [{key: np.full_like(p, np.nan) for key, p in params.items()} for _ in range(2)]
         dy = rng.normal(size=y.shape)
@@ -110,7 +117,8 @@ def test_smaller_batches_reuse_the_cache_without_trace(name):
 )
 def test_losses_equal_finite_differences(loss, target):
     y = np.random.default_rng(0).normal(size=(3, 5))
-    dy, scratch = np.empty_like(y), np.empty_like(y)
+    dy = np.empty_like(y)
+    scratch = np.empty_like(y)
     loss.evaluate(dy, y, target, 0.5)
     for at in np.ndindex(*y.shape):
         kept = y[at]
@@ -123,7 +131,8 @@ def test_losses_equal_finite_differences(loss, target):
 
 
 def test_a_convolution_pads_as_asked():
-    x, ones = np.ones((1, 5, 6, 1)), {"weight": np.ones((9, 1)), "bias": np.zeros(1)}
+    x = np.ones((1, 5, 6, 1))
+    ones = {"weight": np.ones((9, 1)), "bias": np.zeros(1)}
     for pad, shape in ((0, (3, 4)), (None, (5, 6)), (1, (5, 6)), (2, (7, 8))):
         y = layers.conv2d("c", 1, 1, 3, pad).forward(ones, {}, x)
         assert y.shape == (1, *shape, 1)

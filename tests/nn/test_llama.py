@@ -37,11 +37,14 @@ RUN = SIZES | {"architecture": json.dumps(EVERYTHING), "batch": 8, "steps": 4, "
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, EVERYTHING | {"gelu": True, "score_cap": 0.5}])
 def test_gradients_are_differences_of_the_loss(settings):
-    model, rng = llama.llama(llama.LlamaShape(**SIZES, tokens=11, architecture=json.dumps(settings))), np.random.default_rng(0)
-    flat, (x, target) = 0.4 * rng.standard_normal(model.layout.size), rng.integers(0, 11, (2, 2, 8))
+    model = llama.llama(llama.LlamaShape(**SIZES, tokens=11, architecture=json.dumps(settings)))
+    rng = np.random.default_rng(0)
+    flat = 0.4 * rng.standard_normal(model.layout.size)
+    (x, target) = rng.integers(0, 11, (2, 2, 8))
 
     def loss(flat, grads=None):
-        params, caches = models.per_layer(model, flat), models.caches(model)
+        params = models.per_layer(model, flat)
+        caches = models.caches(model)
         y = models.forward(model, params, caches, x)
         total, _ = model.loss.evaluate(dy := np.empty_like(y), y, target, 1.0)
         if grads is not None:
@@ -71,7 +74,8 @@ def trained(folder, data, ranks=1, **options):
     ],
 )
 def test_any_mesh_trains_the_parameters_of_one_rank(tmp_path, ranks, options):
-    data, same = text(tmp_path), {name: options[name] for name in options.keys() & {"tied", "optimizer"}}
+    data = text(tmp_path)
+    same = {name: options[name] for name in options.keys() & {"tied", "optimizer"}}
     tolerance = 1e-5 if "optimizer" in options else 1e-9
     assert np.abs(trained(tmp_path / "many", data, ranks, **options) - trained(tmp_path / "one", data, **same)).max() < tolerance
 
@@ -88,7 +92,8 @@ def test_a_run_resumes_on_another_mesh_but_not_with_another_architecture(tmp_pat
 
 @pytest.mark.slow
 def test_compressed_gradients_train_nearly_alike(tmp_path):
-    data, options = text(tmp_path), {"mesh": "dp=2,tp=2", "dtype": "f32", "optimizer": "sgd", "compress_smallest": 1}
+    data = text(tmp_path)
+    options = {"mesh": "dp=2,tp=2", "dtype": "f32", "optimizer": "sgd", "compress_smallest": 1}
     exact, rounded = (trained(tmp_path / codec, data, 4, **options, compress=codec) for codec in ("none", "bf16"))
     assert 0 < np.abs(exact - rounded).max() < 1e-3
 
@@ -96,10 +101,12 @@ def test_compressed_gradients_train_nearly_alike(tmp_path):
 @pytest.mark.slow
 def test_the_cache_gives_the_scores_of_training_and_the_same_bits_in_any_batch(tmp_path):
     trained(tmp_path, text(tmp_path), dtype="f32", context=40, lr=0.1)
-    restored, prompts = restore(str(tmp_path)), [tuple(range(97, 97 + n)) for n in (1, 17, 22)]
+    restored = restore(str(tmp_path))
+    prompts = [tuple(range(97, 97 + n)) for n in (1, 17, 22)]
 
     def answers(slots, most_rows):
-        engine, outputs = Engine(restored, slots=slots, cache_tokens=200, most_rows=most_rows), []
+        engine = Engine(restored, slots=slots, cache_tokens=200, most_rows=most_rows)
+        outputs = []
         for i, prompt in enumerate(prompts):
             engine.submit(i, GenerationRequest(prompt, 41 - len(prompt)))
         while engine.busy:

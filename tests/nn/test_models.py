@@ -17,7 +17,9 @@ MODELS = {
 
 def evaluate(model, flat, x, labels):
     grads = np.zeros_like(flat)
-    params, views, caches = models.per_layer(model, flat), models.per_layer(model, grads), [{} for _ in model.layers]
+    params = models.per_layer(model, flat)
+    views = models.per_layer(model, grads)
+    caches = [{} for _ in model.layers]
     y = models.forward(model, params, caches, x)
     dy = np.empty_like(y)
     loss, _ = model.loss.evaluate(dy, y, labels, 1.0)
@@ -29,7 +31,8 @@ def evaluate(model, flat, x, labels):
 def test_the_whole_gradient_equals_finite_differences(name):
     model = MODELS[name]
     flat = models.initialise(model, 0, np.float64)
-    x, labels = np.random.default_rng(1).normal(size=(6, *((5, 4) if name == "cnn" else (4, 4)))), np.arange(6) % 3
+    x = np.random.default_rng(1).normal(size=(6, *((5, 4) if name == "cnn" else (4, 4))))
+    labels = np.arange(6) % 3
     _, grads = evaluate(model, flat, x, labels)
     for slot in model.layout.slots:
         for i in {slot.start, (slot.start + slot.stop) // 2, slot.stop - 1}:
@@ -53,7 +56,8 @@ def test_initial_values_follow_the_seed_and_the_bound():
 def test_the_first_layer_that_breaks_is_named():
     model = MODELS["mlp"]
     flat = models.initialise(model, 0)
-    params, caches = models.per_layer(model, flat), [{} for _ in model.layers]
+    params = models.per_layer(model, flat)
+    caches = [{} for _ in model.layers]
     x = np.ones((2, 4, 4), np.float32)
     assert models.first_non_finite(model, params, caches, x) is None
     params[3]["weight"][0, 0] = np.nan
@@ -64,10 +68,12 @@ def test_the_first_layer_that_breaks_is_named():
 
 
 def test_channels_first_are_the_same_images():
-    last, first = models.cnn((6, 5, 3), 3, LOSS, (2,), 4), models.cnn((3, 6, 5), 3, LOSS, (2,), 4, image_channels="first")
+    last = models.cnn((6, 5, 3), 3, LOSS, (2,), 4)
+    first = models.cnn((3, 6, 5), 3, LOSS, (2,), 4, image_channels="first")
     assert last.layout == first.layout
     flat = models.initialise(last, 0, np.float64)
-    x, labels = np.random.default_rng(1).normal(size=(4, 6, 5, 3)), np.arange(4) % 3
+    x = np.random.default_rng(1).normal(size=(4, 6, 5, 3))
+    labels = np.arange(4) % 3
     loss, grads = evaluate(last, flat, x, labels)
     for turned in (x.transpose(0, 3, 1, 2), np.ascontiguousarray(x.transpose(0, 3, 1, 2)).reshape(4, -1)):
         actual, same = evaluate(first, flat, turned, labels)

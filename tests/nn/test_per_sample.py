@@ -15,7 +15,8 @@ from hpcai.nn.sequence import BatchPosition
 from hpcai.nn.split import WHOLE
 from hpcai.parallel.zero import WholeGradients
 
-SAMPLES, CLASSES = 7, nn.softmax_cross_entropy()
+SAMPLES = 7
+CLASSES = nn.softmax_cross_entropy()
 
 ALL_SETTINGS = json.dumps(
     {
@@ -67,7 +68,8 @@ MODELS = {
 
 def problem(name, dtype, samples=SAMPLES):
     make, shape = MODELS[name]
-    model, rng = make(), np.random.default_rng(0)
+    model = make()
+    rng = np.random.default_rng(0)
     flat = models.initialise(model, 0, dtype) + rng.normal(0, 0.05, model.layout.size).astype(dtype)
     if isinstance(shape, int):
         return model, flat, *rng.integers(0, 11, (2, samples, shape))
@@ -76,7 +78,8 @@ def problem(name, dtype, samples=SAMPLES):
 
 
 def backward(model, flat, x, target, first, grads, filled=lambda layer: None, deferred=None):
-    params, caches = models.per_layer(model, flat), models.caches(model)
+    params = models.per_layer(model, flat)
+    caches = models.caches(model)
     y = models.forward(model, params, caches, x, moment=BatchPosition(3, first))
     dy = np.empty_like(y)
     model.loss.evaluate(dy, y, target, len(x) / len(y))
@@ -98,7 +101,8 @@ def clipped(rows, limit):
 
 
 def from_factors(model, flat, x, target, limit):
-    deferred, total = [], np.zeros_like(flat)
+    deferred = []
+    total = np.zeros_like(flat)
     caches = backward(model, flat, x, target, 0, None, deferred=deferred)
     gradients = per_sample.gradients([per_sample.LayerPass(model.layers[i], caches[i], dy, len(x), WHOLE) for i, dy in deferred])
     weights = clipping.factors(sum(map(clipping.squared_norms, gradients.values()), np.zeros(len(x))), limit)
@@ -147,7 +151,8 @@ def test_terms_that_cancel_do_not_hide_a_long_gradient():
 
 
 def test_no_gradient_of_a_matrix_is_kept_for_each_sample():
-    model, rng = nn.mlp((256,), 3, CLASSES, (256,)), np.random.default_rng(0)
+    model = nn.mlp((256,), 3, CLASSES, (256,))
+    rng = np.random.default_rng(0)
     arguments = model, models.initialise(model, 0), rng.random((512, 256), np.float32), np.zeros(512, np.int64), 1.0
     from_factors(*arguments[:2], arguments[2][:2], arguments[3][:2], 1.0)  # compiles
     tracemalloc.start()

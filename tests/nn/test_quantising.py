@@ -31,7 +31,9 @@ def test_weights_are_those_that_the_levels_stand_for(library, form, shape):
 
 def learned(model, flat, x, dy):
     """Output and gradients of a forward and a backward pass in training."""
-    params, caches, grads = models.per_layer(model, flat), models.caches(model), np.zeros_like(flat)
+    params = models.per_layer(model, flat)
+    caches = models.caches(model)
+    grads = np.zeros_like(flat)
     y = models.forward(model, params, caches, x, moment=BatchPosition(0, 0)).copy()
     models.backward(model, params, models.per_layer(model, grads), caches, dy)
     return y, grads
@@ -51,7 +53,8 @@ def test_outputs_and_gradients_are_those_of_pytorch(name):
 
     def rounded(weight):
         group = len(weight) if name == "int8" else 32
-        rows, top = weight.T.reshape(-1, group), 127 if name == "int8" else 7
+        rows = weight.T.reshape(-1, group)
+        top = 127 if name == "int8" else 7
         scale = rows.detach().abs().amax(1) / top
         zero = torch.zeros(len(rows), dtype=torch.int32)
         return torch.fake_quantize_per_channel_affine(rows, scale, zero, 0, -top, top).reshape(weight.T.shape).T
@@ -77,7 +80,8 @@ def test_outputs_and_gradients_are_those_of_pytorch(name):
 def test_inputs_are_rounded_only_once_their_range_is_known():
     whole = models.mlp((4,), 3, models.default_loss(3), (8,))
     model, ranges = quantising.quantising(whole, "int8")
-    flat, x = models.initialise(whole, 0), np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
+    flat = models.initialise(whole, 0)
+    x = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
     learned(model, flat, x, np.ones((5, 3), np.float32))
     assert quantising.rounded_inputs(x, *ranges.known[0]) == (x, None)
     first = ranges.seen.copy()

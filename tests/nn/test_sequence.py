@@ -17,7 +17,9 @@ TARGET = np.random.default_rng(1).integers(0, 11, (3, 6))
 
 def evaluate(model, flat, moment=None, x=X, target=TARGET):
     grads = np.full_like(flat, np.nan)
-    params, views, caches = models.per_layer(model, flat), models.per_layer(model, grads), models.caches(model)
+    params = models.per_layer(model, flat)
+    views = models.per_layer(model, grads)
+    caches = models.caches(model)
     y = models.forward(model, params, caches, x, moment=moment)
     dy = np.empty_like(y)
     loss, _ = model.loss.evaluate(dy, y, target, 1.0)
@@ -45,7 +47,8 @@ def test_the_whole_gradient_equals_finite_differences(kind, moment):
 @pytest.mark.parametrize("kind", ["layer", "rms"])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_on_a_device_loss_and_gradient_are_the_same(kind, dtype):
-    model, moment = gpt.gpt(TINY._replace(norm=kind, dropout=0.3)), sequence.BatchPosition(3, 5)
+    model = gpt.gpt(TINY._replace(norm=kind, dropout=0.3))
+    moment = sequence.BatchPosition(3, 5)
     flat = models.initialise(model, 0, dtype) * 5
     loss, grads = evaluate(model, flat, moment)
     on_device = device.off(evaluate(model, *device.on(device.library("cupy"), [flat, moment, X, TARGET])))
@@ -62,7 +65,8 @@ def test_residual_adds_its_input_and_its_gradient():
     inner = product("inner", Parameter((3, 3), 0.1), Parameter((3,), 0.1))
     model = models.sequential("r", *sequence.residual("r", inner), loss=losses.mean_squared_error())
     flat = models.initialise(model, 0, np.float64)
-    params, caches = models.per_layer(model, flat), models.caches(model)
+    params = models.per_layer(model, flat)
+    caches = models.caches(model)
     x, dy = np.random.default_rng(0).normal(size=(2, 4, 3))
     y = models.forward(model, params, caches, x)
     np.testing.assert_allclose(y, x + x @ params[1]["weight"] + params[1]["bias"])
@@ -75,7 +79,9 @@ def test_gradients_put_off_are_the_same():
     flat = models.initialise(model, 0, np.float64)
     _, expected = evaluate(model, flat)
     grads = np.full_like(flat, np.nan)
-    params, views, caches = models.per_layer(model, flat), models.per_layer(model, grads), models.caches(model)
+    params = models.per_layer(model, flat)
+    views = models.per_layer(model, grads)
+    caches = models.caches(model)
     y = models.forward(model, params, caches, X)
     dy = np.empty_like(y)
     model.loss.evaluate(dy, y, TARGET, 1.0)
@@ -87,7 +93,8 @@ def test_gradients_put_off_are_the_same():
 
 
 def test_a_tied_model_has_one_matrix_and_parts_of_it_agree():
-    tied, untied = gpt.gpt(TINY._replace(tied=True)), gpt.gpt(TINY)
+    tied = gpt.gpt(TINY._replace(tied=True))
+    untied = gpt.gpt(TINY)
     names = [slot.name for slot in tied.layout.slots]
     assert "head.token" not in names
     assert [slot.name for slot in untied.layout.slots] == [*names, "head.token"]

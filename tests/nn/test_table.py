@@ -25,7 +25,8 @@ def test_export_and_shrink_work_for_any_row(tmp_path, monkeypatch):
     pytest.importorskip("onnx")
     row = table.MODELS["cnn"]  # --model has read its names already, so the new model takes an existing name
     monkeypatch.setitem(table.MODELS, "cnn", Choice("a test", wide_kernel, row.options, sizes=("channels", "hidden_width")))
-    rng, comm = np.random.default_rng(0), threads.alone()
+    rng = np.random.default_rng(0)
+    comm = threads.alone()
     data = rng.normal(size=(64, 64)).astype(np.float32), rng.integers(0, 3, 64)
     hpcai.fit("cnn", data, comm, channels=(4,), hidden_width=6, steps=2, batch=8, run_dir=str(tmp_path / "run"))
     small = smaller(str(tmp_path / "run"), tmp_path / "small", {"structured": 0.5}, comm=comm).path

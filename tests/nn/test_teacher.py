@@ -14,12 +14,15 @@ torch = pytest.importorskip("torch")
 def test_loss_and_gradient_are_those_of_torch(temperature, weight, loss, context):
     rng = np.random.default_rng(0)
     y, t = rng.standard_normal((2, 6, 5)) * 3
-    target, samples = rng.integers(0, 5, (3, 2) if context else 6), rng.standard_normal((6, 1))
-    dy, inputs = np.empty_like(y), []
+    target = rng.integers(0, 5, (3, 2) if context else 6)
+    samples = rng.standard_normal((6, 1))
+    dy = np.empty_like(y)
+    inputs = []
     actual, _ = taught(loss, lambda x: inputs.append(x) or t, temperature, weight).in_training(dy, y, samples, target, 0.25)
     student = torch.from_numpy(y).requires_grad_()
     hard = torch.nn.functional.cross_entropy(student, torch.from_numpy(target.reshape(-1)), reduction="sum")
-    log_q, p = (student / temperature).log_softmax(1), torch.from_numpy(t / temperature).softmax(1)
+    log_q = (student / temperature).log_softmax(1)
+    p = torch.from_numpy(t / temperature).softmax(1)
     soft = torch.nn.functional.kl_div(log_q, p, reduction="sum") * temperature**2
     expected = (1 - weight) * hard + weight * soft
     (0.25 * expected).backward()
@@ -29,8 +32,10 @@ def test_loss_and_gradient_are_those_of_torch(temperature, weight, loss, context
 
 
 def test_evaluation_knows_no_teacher():
-    loss, y = losses.softmax_cross_entropy(), np.random.default_rng(0).standard_normal((4, 3))
-    alone, both = np.empty_like(y), np.empty_like(y)
+    loss = losses.softmax_cross_entropy()
+    y = np.random.default_rng(0).standard_normal((4, 3))
+    alone = np.empty_like(y)
+    both = np.empty_like(y)
     target = np.arange(4) % 3
     assert taught(loss, None, 2.0, 0.5).evaluate(both, y, target, 1.0) == loss.evaluate(alone, y, target, 1.0)
     assert np.array_equal(alone, both)

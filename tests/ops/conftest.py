@@ -31,7 +31,8 @@ def emulated(tmp_path_factory):
     compiler = shutil.which("c++")
     if compiler is None or not KERNELS.exists():
         pytest.skip("there is no C++ compiler, or no source")
-    folder, text = tmp_path_factory.mktemp("vnni"), (KERNELS / "levels_vnni.cpp").read_text()
+    folder = tmp_path_factory.mktemp("vnni")
+    text = (KERNELS / "levels_vnni.cpp").read_text()
     changed = text.replace("#include <immintrin.h>", '#include "vnni.hpp"')
     assert changed.count("vnni.hpp") == 1
     (folder / "emulated.cpp").write_text(changed + ENTRIES)

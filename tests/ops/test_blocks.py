@@ -42,7 +42,8 @@ KINDS = ("normal", "magnitudes", "constant", "zeros", "tiny", "ties", "not finit
 
 
 def encoded(module, x, form, memory, key):
-    scales, packed = np.empty(blocks.block_count(x.size), np.float32), np.empty(blocks.packed_bytes(x.size, form), np.uint8)
+    scales = np.empty(blocks.block_count(x.size), np.float32)
+    packed = np.empty(blocks.packed_bytes(x.size, form), np.uint8)
     kept = None if memory is None else memory.copy()
     bad = module.encode_blocks_into(scales, packed, x, form, kept, key)
     return bad, scales, packed, kept

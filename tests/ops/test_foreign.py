@@ -25,7 +25,8 @@ class WithDlpack:
     """An array that offers DLPack only, and so does not name its stream."""
 
     def __init__(self, memory, stream=None):
-        self.memory, self.stream = memory, stream
+        self.memory = memory
+        self.stream = stream
 
     def __dlpack_device__(self):
         return self.memory.__dlpack_device__()
@@ -96,8 +97,10 @@ REDUCERS = {
 @pytest.mark.parametrize("name", REDUCERS)
 def test_reducers_leave_the_mean_in_the_array(make, name):
     def program(comm):
-        reducer, values = REDUCERS[name](), np.random.default_rng(comm.rank).standard_normal((2, 600), np.float32)
-        state, host_state = reducer.init(make(values[0])), reducer.init(values[0])
+        reducer = REDUCERS[name]()
+        values = np.random.default_rng(comm.rank).standard_normal((2, 600), np.float32)
+        state = reducer.init(make(values[0]))
+        host_state = reducer.init(values[0])
         for row in values:
             x = make(row)
             mean, _, state = reducer.reduce(x, comm, state)
@@ -123,8 +126,11 @@ def test_a_call_follows_and_precedes_the_work_of_the_arrays_own_stream(wrap, nam
     xp = device.library("cupy")
 
     def program(comm):
-        own, current = xp.cuda.Stream(non_blocking=True), xp.cuda.Stream(non_blocking=True)
-        source, memory, result = xp.asarray(values_of(comm.rank)), xp.zeros((2, 4), np.float32), xp.zeros((2, 4), np.float32)
+        own = xp.cuda.Stream(non_blocking=True)
+        current = xp.cuda.Stream(non_blocking=True)
+        source = xp.asarray(values_of(comm.rank))
+        memory = xp.zeros((2, 4), np.float32)
+        result = xp.zeros((2, 4), np.float32)
         xp.cuda.Device().synchronize()
         with own:
             memory[...] = source
@@ -142,7 +148,8 @@ def test_the_memory_of_an_array_that_is_sent_and_dropped_is_reused_only_after_th
     xp = device.library("cupy")
 
     def send_and_drop(comm):
-        own, current = xp.cuda.Stream(non_blocking=True), xp.cuda.Stream(non_blocking=True)
+        own = xp.cuda.Stream(non_blocking=True)
+        current = xp.cuda.Stream(non_blocking=True)
         memory = xp.asarray(values_of(0))
         xp.cuda.Device().synchronize()
         with current:

@@ -47,7 +47,8 @@ def test_relu_lets_nan_pass():
 
 @pytest.mark.parametrize("dtype", F)
 def test_add_bias(dtype):
-    y, bias = rng().normal(size=(4, 3)).astype(dtype), rng(1).normal(size=3).astype(dtype)
+    y = rng().normal(size=(4, 3)).astype(dtype)
+    bias = rng(1).normal(size=3).astype(dtype)
     close(products.add_bias_into(y.copy(), bias), layers.add_bias_into(y.copy(), bias), dtype)
 
 
@@ -78,8 +79,10 @@ def test_softmax_cross_entropy_survives_extremes(dtype):
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("b", [0, 1, 7])
 def test_weighted_softmax_cross_entropy(dtype, b):
-    logits, labels = (rng().normal(size=(b, 4)) * 30).astype(dtype), rng(1).integers(0, 4, b)
-    weights, plain = np.array([0.0, 0.5, 3.0, 1.0]), np.empty_like(logits)
+    logits = (rng().normal(size=(b, 4)) * 30).astype(dtype)
+    labels = rng(1).integers(0, 4, b)
+    weights = np.array([0.0, 0.5, 3.0, 1.0])
+    plain = np.empty_like(logits)
     actual = np.empty_like(logits)
     loss, correct = fused.weighted_softmax_cross_entropy_into(actual, logits, labels, weights, 0.25)
     assert correct == fused.softmax_cross_entropy_into(plain, logits, labels, 0.25)[1]
@@ -119,7 +122,9 @@ def test_max_pool_and_back(dtype, size):
     shape = (2, 7 // size, 6 // size, 3)
     outs = []
     for v in (fused, layers):
-        out, winner, dx = np.empty(shape, dtype), np.empty(shape, np.uint8), np.full_like(x, np.nan)
+        out = np.empty(shape, dtype)
+        winner = np.empty(shape, np.uint8)
+        dx = np.full_like(x, np.nan)
         v.max_pool_into(out, winner, x, size)
         v.max_pool_backward_into(dx, rng(1).normal(size=shape).astype(dtype), winner, size)
         outs.append((out, winner, dx))

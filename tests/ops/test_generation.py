@@ -36,7 +36,8 @@ def product(implementation, x, weight, bits, bias=None):
 @implementations
 @pytest.mark.parametrize(("bits", "error"), [(4, 0.09), (8, 0.009), (16, 0.003)])
 def test_the_error_of_a_product_is_that_of_its_bits(implementation, bits, error):
-    x, weight = normal(9, 300), normal(300, 50) * np.logspace(-6, 6, 50, dtype=F32)
+    x = normal(9, 300)
+    weight = normal(300, 50) * np.logspace(-6, 6, 50, dtype=F32)
     exact = x @ weight
     relative = (product(implementation, x, weight, bits) - exact) / np.linalg.norm(weight, axis=0)
     assert error / 2 < np.sqrt((relative**2).mean()) < error
@@ -47,7 +48,9 @@ def test_the_error_of_a_product_is_that_of_its_bits(implementation, bits, error)
 @sizes
 def test_kernels_agree_with_the_references(size, bits):
     m, k, n = size
-    x, weight, bias = normal(m, k), normal(n, k).T, normal(n)
+    x = normal(m, k)
+    weight = normal(n, k).T
+    bias = normal(n)
     weight[:32, 0] = 0
     for ours, theirs in zip(*(reference.unpacked(pack(i, weight, bits), bits) for i in (generation, reference)), strict=True):
         np.testing.assert_array_equal(ours, theirs)
@@ -57,7 +60,8 @@ def test_kernels_agree_with_the_references(size, bits):
 @implementations
 @all_bits
 def test_a_row_has_the_same_bits_in_any_batch(implementation, bits):
-    x, weight = normal(135, 100), normal(100, 40)
+    x = normal(135, 100)
+    weight = normal(100, 40)
     together = product(implementation, x, weight, bits)
     for rows in (slice(0, 1), slice(5, 7), slice(1, 4), slice(126, 135)):
         np.testing.assert_array_equal(product(implementation, x[rows], weight, bits), together[rows])
@@ -76,7 +80,8 @@ def test_the_largest_levels_do_not_saturate(implementation, bits):
 @all_bits
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
 def test_numbers_that_are_not_finite_spoil_only_their_row_or_column(implementation, bits, bad):
-    x, weight = normal(3, 70), normal(70, 4)
+    x = normal(3, 70)
+    weight = normal(70, 4)
     x[1, 40] = weight[3, 2] = bad
     expected = np.ones((3, 4), bool)
     expected[1] = expected[:, 2] = False
@@ -87,8 +92,10 @@ def attend(implementation, x, dtype, window, cap, normed, half, cuts=()):
     """Return the outputs of one sequence, whose rows come in parts."""
     length, heads, members, width = x.shape
     keys, values = (np.full((8, heads, *page), np.nan, dtype) for page in ((width, 16), (16, -(-width // 16) * 16)))
-    y, turns = np.empty((length, heads * (members - 2) * width), F32), normal(length, half)
-    angles, norms = np.stack([np.cos(turns), np.sin(turns)], 1), normal(2, width) if normed else None
+    y = np.empty((length, heads * (members - 2) * width), F32)
+    turns = normal(length, half)
+    angles = np.stack([np.cos(turns), np.sin(turns)], 1)
+    norms = normal(2, width) if normed else None
     tables = np.int32([[0] * 8, [3, 7, 1, 0, 6, 2, 5, 4]])
     for rows in np.split(np.arange(length), cuts):
         part = slice(rows[0], rows[-1] + 1)
@@ -119,6 +126,7 @@ def test_attention_agrees_with_the_reference_however_a_sequence_is_cut(dtype, gr
 
 @pytest.mark.parametrize("gelu", [False, True])
 def test_the_bound_gate_agrees_with_the_reference(gelu):
-    x, y = normal(3, 74) * F32([[1], [10], [1e4]]), np.empty((3, 37), F32)
+    x = normal(3, 74) * F32([[1], [10], [1e4]])
+    y = np.empty((3, 37), F32)
     generation.bind_gate(y, x, gelu)()
     np.testing.assert_allclose(y, gated.gate_into(np.empty(y.shape), x.astype(np.float64), gelu), rtol=1e-5, atol=1e-6)

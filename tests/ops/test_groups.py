@@ -11,8 +11,10 @@ from tests.ops.test_lossless import KINDS, SIZES, values
 
 def results(codec, x):
     """The bytes of all that a codec computes, with one NaN for all."""
-    memory, acc = np.float32(0.25) * np.roll(x, 1), np.ones_like(x)
-    plain, kept = codec.encode(x, None)[0], codec.keep(x, memory, None)[0]
+    memory = np.float32(0.25) * np.roll(x, 1)
+    acc = np.ones_like(x)
+    plain = codec.encode(x, None)[0]
+    kept = codec.keep(x, memory, None)[0]
     floats = [memory, codec.decode(plain, x.size), codec.add(acc, kept, -0.5)]
     return [plain[0].tobytes(), kept[0].tobytes(), *(np.where(np.isnan(y), np.nan, y).tobytes() for y in floats)]
 

@@ -35,7 +35,10 @@ def test_convolutions_agree(seed):
         if rng.random() < 0.1:
             n, h, w, c = 2, 23, 21, min(c, 8)  # more pixels than one tile of steps
         out = (n, (h + 2 * pad - kernel) // stride + 1, (w + 2 * pad - kernel) // stride + 1, k)
-        x, weight, bias, dy = draw(rng, n, h, w, c), draw(rng, kernel * kernel * c, k), draw(rng, k), draw(rng, *out)
+        x = draw(rng, n, h, w, c)
+        weight = draw(rng, kernel * kernel * c, k)
+        bias = draw(rng, k)
+        dy = draw(rng, *out)
         agree("conv2d_into", [out], [x, weight, bias], kernel, pad, stride)
         agree("conv2d_gradients_into", [weight.shape, bias.shape], [dy, x], kernel, pad, stride)
         agree("conv2d_backward_into", [x.shape], [dy, weight], kernel, pad, stride)
@@ -45,7 +48,10 @@ def test_convolutions_agree(seed):
 
 def convolution_agrees(rng, shape, outputs, kernel, pad, stride, groups=1):
     out = (shape[0], *((side + 2 * pad - kernel) // stride + 1 for side in shape[1:3]), outputs)
-    x, bias, dy, sizes = draw(rng, *shape), draw(rng, outputs), draw(rng, *out), (kernel, pad, stride, groups)
+    x = draw(rng, *shape)
+    bias = draw(rng, outputs)
+    dy = draw(rng, *out)
+    sizes = (kernel, pad, stride, groups)
     weight = draw(rng, kernel * kernel * shape[3] // groups, outputs)
     agree("conv2d_into", [out], [x, weight, bias], *sizes)
     agree("conv2d_gradients_into", [weight.shape, bias.shape], [dy, x], *sizes)
@@ -63,11 +69,15 @@ def test_winograds_convolutions_agree(pad):
 def test_winograd_is_about_as_exact_as_a_direct_convolution():
     """Inputs after ReLU have a mean, which the transforms must cancel. A 65th output channel forces the direct kernel."""
     rng = np.random.default_rng(0)
-    x, weight, dy = np.abs(draw(rng, 8, 14, 14, 64)), draw(rng, 9 * 64, 65), draw(rng, 8, 14, 14, 65)
+    x = np.abs(draw(rng, 8, 14, 14, 64))
+    weight = draw(rng, 9 * 64, 65)
+    dy = draw(rng, 8, 14, 14, 65)
 
     def results(module, k, dtype):
         xs, w, slopes = (np.ascontiguousarray(array, dtype) for array in (x, weight[:, :k], dy[..., :k]))
-        y, dweight, bias = np.empty_like(slopes), np.empty_like(w), np.zeros(k, dtype)
+        y = np.empty_like(slopes)
+        dweight = np.empty_like(w)
+        bias = np.zeros(k, dtype)
         module.conv2d_into(y, xs, w, bias, 3, 1, 1)
         module.conv2d_gradients_into(dweight, bias, slopes, xs, 3, 1, 1)
         return y[..., :64], dweight[:, :64]
@@ -77,7 +87,8 @@ def test_winograd_is_about_as_exact_as_a_direct_convolution():
 
 
 def test_a_non_finite_pixel_reaches_only_the_outputs_that_read_it():
-    x, weight = np.ones((1, 8, 8, 16), np.float32), np.ones((9 * 16, 16), np.float32)
+    x = np.ones((1, 8, 8, 16), np.float32)
+    weight = np.ones((9 * 16, 16), np.float32)
     x[0, 2, 5, 3], x[0, 7, 0, 0] = np.nan, np.inf
     expected = np.ones(x.shape, bool)
     expected[0, 1:4, 4:7] = expected[0, 6:, :2] = False
@@ -96,19 +107,25 @@ def test_grouped_convolutions_agree(inputs, outputs):
 @pytest.mark.parametrize("pool", [1, 2, 3])
 @pytest.mark.parametrize(("c", "k", "stride", "groups"), [(1, 32, 1, 1), (16, 48, 1, 1), (3, 21, 2, 1), (18, 18, 1, 18)])
 def test_pooling_and_relu_in_the_convolutions_pass_give_the_bits_of_separate_passes(c, k, stride, groups, pool, relu):
-    rng, sizes = np.random.default_rng(pool), (3, 1, stride, groups)
-    x, weight, bias = draw(rng, 11, 7, 10, c), draw(rng, 9 * c // groups, k), draw(rng, k)
+    rng = np.random.default_rng(pool)
+    sizes = (3, 1, stride, groups)
+    x = draw(rng, 11, 7, 10, c)
+    weight = draw(rng, 9 * c // groups, k)
+    bias = draw(rng, k)
     z = ops.conv2d_into(np.empty((11, 6 // stride + 1, 9 // stride + 1, k), np.float32), x, weight, bias, *sizes)
     dy = draw(rng, 11, z.shape[1] // pool, z.shape[2] // pool, k)
-    y, winner = np.empty_like(dy), np.empty(dy.shape, np.uint8)
+    y = np.empty_like(dy)
+    winner = np.empty(dy.shape, np.uint8)
     ops.max_pool_into(y, winner, z, pool)
     y, dz = (np.maximum(y, 0), np.where(y > 0, dy, 0)) if relu else (y, dy)
     dz = ops.max_pool_backward_into(z, dz, winner, pool)
-    dweight, dbias = np.empty_like(weight), np.empty_like(bias)
+    dweight = np.empty_like(weight)
+    dbias = np.empty_like(bias)
     ops.conv2d_gradients_into(dweight, dbias, dz, x, *sizes)
     expected = y, dweight, dbias, ops.conv2d_backward_into(np.empty_like(x), dz, weight, *sizes)
     for module, tolerance in (ops, 0), (images, 1e-3):
-        actual, own_winner = [np.full_like(array, np.nan) for array in expected], np.empty_like(winner) if pool > 1 else None
+        actual = [np.full_like(array, np.nan) for array in expected]
+        own_winner = np.empty_like(winner) if pool > 1 else None
         module.conv2d_into(actual[0], x, weight, bias, *sizes, pool, own_winner, relu)
         module.conv2d_gradients_into(*actual[1:3], dy, x, *sizes, pool, own_winner, y if relu else None)
         module.conv2d_backward_into(actual[3], dy, weight, *sizes, pool, own_winner, y if relu else None)
@@ -122,7 +139,8 @@ def test_convolutions_without_the_kernel_keep_their_groups_pooling_and_relu():
     sizes = 3, 1, 2, 2
     x, weight, bias, dy = (rng.standard_normal(shape) for shape in [(3, 7, 11, 4), (18, 6), (6,), (3, 2, 3, 6)])
     z = images.conv2d_into(np.empty((3, 4, 6, 6)), x, weight, bias, *sizes)
-    pooled, winner = np.empty_like(dy), np.empty(dy.shape, np.uint8)
+    pooled = np.empty_like(dy)
+    winner = np.empty(dy.shape, np.uint8)
     ops.max_pool_into(pooled, winner, z, 2)
     assert (pooled < 0).any()
     dz = ops.max_pool_backward_into(np.empty_like(z), np.where(pooled > 0, dy, 0), winner, 2)
@@ -154,7 +172,10 @@ def test_group_norms_agree(offset):
     for c in CHANNELS:
         groups = int(rng.choice([g for g in range(1, c + 1) if c % g == 0]))
         n, h, w = rng.integers(0, 4), *rng.integers(2, 14, 2)
-        x, weight, bias, dy = draw(rng, n, h, w, c) + offset, draw(rng, c), draw(rng, c), draw(rng, n, h, w, c)
+        x = draw(rng, n, h, w, c) + offset
+        weight = draw(rng, c)
+        bias = draw(rng, c)
+        dy = draw(rng, n, h, w, c)
         _, mean, inverse = agree("group_norm_into", [x.shape, (n, c), (n, c)], [x, weight, bias], groups, tolerance=1e-4)
         agree("group_norm_gradients_into", [(n, c), (n, c)], [dy, x, mean, inverse])
         agree("group_norm_backward_into", [x.shape], [dy, x, mean, inverse, weight], groups)
@@ -166,9 +187,11 @@ def test_max_pools_agree_on_ties_and_nan(size):
     for c in CHANNELS:
         x = rng.integers(-2, 2, (2, 7, 6, c)).astype(np.float32)
         x[1, 1, 2, -1] = x[0, 0, 0, 0] = np.nan
-        dy, results = draw(rng, 2, 7 // size, 6 // size, c), []
+        dy = draw(rng, 2, 7 // size, 6 // size, c)
+        results = []
         for module in (ops, layers):
-            y, winner = np.empty_like(dy), np.empty(dy.shape, np.uint8)
+            y = np.empty_like(dy)
+            winner = np.empty(dy.shape, np.uint8)
             module.max_pool_into(y, winner, x, size)
             results.append((y, winner, module.max_pool_backward_into(np.full_like(x, np.nan), dy, winner, size)))
         for actual, expected in zip(*results, strict=True):
@@ -185,6 +208,8 @@ def test_relu_agrees_and_keeps_nan():
 def test_a_convolved_image_does_not_depend_on_its_batch(monkeypatch, side, outputs, stride):
     monkeypatch.setattr(blas, "threads", 1)
     rng = np.random.default_rng(0)
-    x, weight, bias = draw(rng, 30, 5, 5, 48), draw(rng, 9 * 48, outputs), draw(rng, outputs)
+    x = draw(rng, 30, 5, 5, 48)
+    weight = draw(rng, 9 * 48, outputs)
+    bias = draw(rng, outputs)
     whole = ops.conv2d_into(np.empty((30, side, side, outputs), np.float32), x, weight, bias, 3, 1, stride)
     np.testing.assert_array_equal(ops.conv2d_into(np.empty_like(whole[:1]), x[17:18], weight, bias, 3, 1, stride), whole[17:18])

@@ -20,7 +20,8 @@ SIZES = [(1, 1, 1, 8), (3, 5, 7, 32), (1, 784, 100, 64), (5, 128, 16, 32), (9, 4
 def case(size):
     m, k, n, group = size
     rng = np.random.default_rng(k)
-    levels, x = rng.integers(-8, 8, (k, n), np.int8), rng.normal(size=(m, k)).astype(np.float32)
+    levels = rng.integers(-8, 8, (k, n), np.int8)
+    x = rng.normal(size=(m, k)).astype(np.float32)
     return x, levels, rng.uniform(0.5, 2, (-(-k // group), n)).astype(np.float32), group, rng.normal(size=n).astype(np.float32)
 
 
@@ -53,7 +54,8 @@ def test_kernels_give_the_bits_of_the_reference(size):
 @pytest.mark.parametrize("size", SIZES)
 def test_the_text_for_avx_512_gives_the_same_bits(emulated, size):
     x, levels, scales, group, bias = case(size)
-    packed, out = np.empty(operations.packed_int4(*levels.shape, group), np.uint8), np.empty((len(x), len(bias)), np.float32)
+    packed = np.empty(operations.packed_int4(*levels.shape, group), np.uint8)
+    out = np.empty((len(x), len(bias)), np.float32)
     reference.pack_int4_into(packed, levels, scales, group)
     emulated("int4_product", out, x, packed, bias, len(x), *levels.shape[::-1], group)
     np.testing.assert_array_equal(out, product(reference, x, levels, scales, group, bias))
@@ -84,7 +86,8 @@ def test_non_finite_inputs_give_nan(implementation):
 
 
 def test_other_groups_are_refused():
-    x, out = np.zeros((1, 64), np.float32), np.zeros((1, 1), np.float32)
+    x = np.zeros((1, 64), np.float32)
+    out = np.zeros((1, 1), np.float32)
     for group in (0, 12, 8192):
         with pytest.raises(ValueError, match="groups of 8 to 4096 inputs"):
             operations.int4_product_into(out, x, np.zeros((1, 1, 64), np.uint8), group)

@@ -27,7 +27,8 @@ def lanes_of(x, memory, lane, limit):
 @pytest.mark.parametrize(("lane", "limit"), [(np.uint8, 63), (np.uint8, 1), (np.uint16, 1023)])
 def test_lanes_equal_the_reference(lane, limit, monkeypatch):
     for kind, n in itertools.product(KINDS, SIZES):
-        x, memory = values(kind, n), values("normal", n, 1) * np.float32(0 if kind == "tiny" else 0.1)
+        x = values(kind, n)
+        memory = values("normal", n, 1) * np.float32(0 if kind == "tiny" else 0.1)
         fast = lanes_of(x, memory, lane, limit)
         with monkeypatch.context() as without:
             without.setattr(native, "_native", None)
@@ -54,7 +55,8 @@ def test_a_sum_of_words_is_the_sum_of_its_lanes():
 
 def test_fixed_point_equals_the_reference_and_is_exact(monkeypatch):
     for n in SIZES:
-        x, y = values("normal", n), values("normal", n, 1) * np.float32(1e-3)
+        x = values("normal", n)
+        y = values("normal", n, 1) * np.float32(1e-3)
         results = []
         for module in (native._native, None):
             monkeypatch.setattr(native, "_native", module)
@@ -71,7 +73,8 @@ def test_clipped_values_stay_in_the_residual(built, monkeypatch):
     if not built:
         monkeypatch.setattr(native, "_native", None)
     before = np.array([-700, -5, -4.5, -0.5, 0, 0.5, 1.5, 4.5, 6, 700], np.float32)  # in units of the scale, which is a half
-    memory, lanes = before / 2, np.empty(len(before), np.uint8)
+    memory = before / 2
+    lanes = np.empty(len(before), np.uint8)
     integers.encode_lanes_into(lanes, np.array([0.5], np.float32), memory, 5)
     levels = [-5, -5, -4, 0, 0, 0, 2, 4, 5, 5]
     assert (lanes.astype(int) - 5).tolist() == levels

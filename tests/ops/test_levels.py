@@ -74,7 +74,8 @@ def test_quantize_linear_of_onnx_gives_the_same_levels(implementation):
 
 
 def test_sums_that_could_overflow_are_refused():
-    x, out = np.zeros((1, levels.MOST + 1), np.float32), np.zeros((1, 1), np.float32)
+    x = np.zeros((1, levels.MOST + 1), np.float32)
+    out = np.zeros((1, 1), np.float32)
     packed = np.zeros(levels.packed_levels(x.shape[1], 1), np.uint8)
     with pytest.raises(ValueError, match="at most 65536 products"):
         levels.level_product_into(out, x, packed, np.ones(1, np.float32), 1.0, 0)
@@ -89,7 +90,8 @@ def test_the_text_for_vnni_gives_the_same_bits(emulated, size):
     rng = np.random.default_rng(k)
     weight = rng.integers(-127, 128, (k, n), np.int8)
     x, scales, bias = (rng.normal(size=shape).astype(np.float32) for shape in ((m, k), n, n))
-    packed, out = np.full(levels.packed_levels(k, n), 99, np.uint8), np.empty((m, n), np.float32)
+    packed = np.full(levels.packed_levels(k, n), 99, np.uint8)
+    out = np.empty((m, n), np.float32)
     emulated("pack", packed, weight, n, 1, n, k)
     emulated("product", out, x, packed, scales, bias, m, n, k, 0.0123, 101.0)
     np.testing.assert_array_equal(out, product(packed_reference, x, weight, scales, 0.0123, 101, bias))

@@ -45,7 +45,8 @@ def encoded(x, encode=encode_lossless_into):
 def test_every_bit_comes_back_and_the_payload_is_the_reference_s(kind, dtype):
     for n in SIZES:
         x = values(kind, n, dtype)
-        payload, out = encoded(x), np.ones_like(x)
+        payload = encoded(x)
+        out = np.ones_like(x)
         assert payload.tobytes() == encoded(x, reference.encode_lossless_into).tobytes()
         assert reference.decode_lossless_into(out, payload)
         assert out.tobytes() == decode_lossless_into(np.ones_like(x), payload).tobytes() == x.tobytes()
@@ -76,8 +77,11 @@ def test_payloads_are_as_short_as_documented(kind, dtype, least):
 @pytest.mark.parametrize("kind", ["normal", "many zeros", "random bits"])
 def test_a_damaged_payload_is_refused_or_decoded_as_the_reference_does(kind, dtype):
     """Under AddressSanitizer this also shows that the kernel stays within its arrays."""
-    rng, x = np.random.default_rng(0), values(kind, 900, dtype)
-    payload, out, expected = encoded(x), np.empty_like(x), np.empty_like(x)
+    rng = np.random.default_rng(0)
+    x = values(kind, 900, dtype)
+    payload = encoded(x)
+    out = np.empty_like(x)
+    expected = np.empty_like(x)
     for other in (payload[:0], payload[:1], payload[:-1], payload[:300], np.append(payload, payload[:1]), np.tile(payload, 3)):
         with pytest.raises(ValueError, match=r"expected the lossless payload of b?float\d+\[900\], got \d+ other bytes"):
             decode_lossless_into(out, other.copy())
@@ -92,7 +96,8 @@ def test_a_damaged_payload_is_refused_or_decoded_as_the_reference_does(kind, dty
 
 
 def test_other_arrays_are_refused():
-    payload, x = np.empty(41, np.uint8), np.ones(10, np.float32)
+    payload = np.empty(41, np.uint8)
+    x = np.ones(10, np.float32)
     with pytest.raises(TypeError, match="expected a payload of at least"):
         encode_lossless_into(payload[:40], x)
     with pytest.raises(TypeError, match="expected x of f32 or bf16"):

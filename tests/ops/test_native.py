@@ -43,7 +43,8 @@ def assert_same(a, b):
     if a.dtype.kind == "i":
         np.testing.assert_array_equal(a, b)
         return
-    wide_a, wide_b = a.astype(np.float64), b.astype(np.float64)
+    wide_a = a.astype(np.float64)
+    wide_b = b.astype(np.float64)
     np.testing.assert_array_equal(wide_a, wide_b)
     same_sign = np.signbit(wide_a) == np.signbit(wide_b)
     assert (same_sign | np.isnan(wide_a) | (wide_a == 0)).all()
@@ -68,7 +69,8 @@ def test_fold_ranks(name, op):
     """In rank order, through a wider accumulator, rounded once; into all arrays, from `start` to `stop` and nowhere else."""
     for ranks, n, offset in itertools.product((2, 3, 5), (*SIZES, 127, 128, 129, 300), (0, 1)):
         xs = [hard(name, n, rank, offset) for rank in range(ranks)]
-        start, stop = n // 5, n - n // 7
+        start = n // 5
+        stop = n - n // 7
         acc = xs[0].astype(accumulation_dtype(xs[0].dtype))
         for x in xs[1:]:
             layers.fold_into(acc, x, op)
@@ -161,7 +163,8 @@ def test_casts_with_a_residual_or_a_weight_equal_the_reference(name):
         memory = (rng.normal(size=n) * 1e-3).astype(np.float32)
         results = []
         for module in (native, layers):
-            kept, half = memory.copy(), np.empty(n, DTYPES[name])
+            kept = memory.copy()
+            half = np.empty(n, DTYPES[name])
             module.cast_keeping_into(half, x, kept)
             wide = module.widen_scaled_into(np.full(n, np.nan, np.float32), half, 0.3, False)
             added = module.widen_scaled_into(memory.copy(), half, 0.3, True)

@@ -205,7 +205,8 @@ def test_a_checked_operation_is_freed_with_its_cache(takes):
     class Mark:
         pass
 
-    operation, mark = grown(takes), Mark()
+    operation = grown(takes)
+    mark = Mark()
     operation.itself, operation.mark, gone = operation, mark, weakref.ref(mark)
     operation(**arguments(), name="".join(["a", "name"]))
     del operation, mark

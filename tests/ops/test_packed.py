@@ -31,8 +31,11 @@ def packed(implementation, weight):
 @pytest.mark.parametrize("transposed", [False, True])
 def test_packed_product(implementation, size, transposed):
     m, k, n = size
-    x, bias, weight = normal(m, k), normal(n, seed=1), normal(n, k, seed=2).T if transposed else normal(k, n, seed=2)
-    right, out = packed(implementation, weight), np.full((m + 1, n), 7, np.float32)
+    x = normal(m, k)
+    bias = normal(n, seed=1)
+    weight = normal(n, k, seed=2).T if transposed else normal(k, n, seed=2)
+    right = packed(implementation, weight)
+    out = np.full((m + 1, n), 7, np.float32)
     implementation.packed_product_into(out[:m], x, right, bias)
     np.testing.assert_allclose(out[:m], x.astype(np.float64) @ weight + bias, rtol=0, atol=2e-6 * (k + 1))
     assert (out[m] == 7).all()
@@ -42,7 +45,8 @@ def test_packed_product(implementation, size, transposed):
 
 @pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
 def test_a_row_of_a_product_has_the_same_bits_among_any_others(implementation):
-    x, right = normal(700, 500), packed(implementation, normal(500, 60, seed=1))
+    x = normal(700, 500)
+    right = packed(implementation, normal(500, 60, seed=1))
     whole = implementation.packed_product_into(np.empty((700, 60), np.float32), x, right)
     for rows in (slice(0, 1), slice(3, 9), slice(5, 21), slice(100, 600)):
         part = implementation.packed_product_into(np.empty_like(whole[rows]), x[rows], right)
@@ -79,9 +83,11 @@ def test_paged_attention_is_that_of_training(implementation, heads, width):
 
 @pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
 def test_attention_has_the_same_bits_in_any_pieces_and_beside_any_sequence(implementation):
-    x, other = normal(90, 3 * 2 * 20), normal(90, 3 * 2 * 20, seed=1)
+    x = normal(90, 3 * 2 * 20)
+    other = normal(90, 3 * 2 * 20, seed=1)
     whole = Cache(2, 20).attend(implementation, x, np.zeros(90), np.arange(90))
-    cache, parts = Cache(2, 20), []
+    cache = Cache(2, 20)
+    parts = []
     cache.tables = cache.tables[:, ::-1].copy()
     for start, stop in ((0, 1), (1, 2), (2, 35), (35, 40), (40, 90)):
         here = np.arange(start, stop)
@@ -92,7 +98,8 @@ def test_attention_has_the_same_bits_in_any_pieces_and_beside_any_sequence(imple
 
 
 def test_positions_outside_the_cache_are_refused():
-    cache, x = Cache(1, 4), normal(1, 12)
+    cache = Cache(1, 4)
+    x = normal(1, 12)
     for slots, positions, words in (
         ([2], [0], "every slots from 0 to below 2"),
         ([0], [96], "every positions from 0 to below 96"),

@@ -52,7 +52,9 @@ def factor(rows, columns, lies, seed):
 @pytest.mark.parametrize("right", ["rows", "columns", "apart"])
 def test_product(by_kernel, size, left, right):
     m, k, n = size
-    a, b, bias = factor(m, k, left, 0), factor(k, n, right, 1), np.arange(n, dtype=np.float32) % 7
+    a = factor(m, k, left, 0)
+    b = factor(k, n, right, 1)
+    bias = np.arange(n, dtype=np.float32) % 7
     reference_value = a.astype(np.float64) @ b
     out = np.full((m + 1, n), 7, np.float32)  # the last row is not the product's
     products.matmul_into(out[:m], a, b, None)
@@ -65,8 +67,11 @@ def test_product(by_kernel, size, left, right):
 @needs_kernels
 def test_an_element_of_a_product_has_the_same_bits_wherever_it_is_computed(by_kernel):
     """In a product of fewer rows, fewer columns, and of factors that lie otherwise."""
-    a, b, bias = factor(700, 500, "rows", 0), factor(500, 60, "rows", 1), factor(1, 60, "rows", 2)[0]
-    whole, part = np.empty((700, 60), np.float32), np.empty((35, 21), np.float32)
+    a = factor(700, 500, "rows", 0)
+    b = factor(500, 60, "rows", 1)
+    bias = factor(1, 60, "rows", 2)[0]
+    whole = np.empty((700, 60), np.float32)
+    part = np.empty((35, 21), np.float32)
     products.matmul_into(whole, a, b, bias)
     for left in (a[:35], a[:35].T.copy().T, np.repeat(a[:35], 2, 1)[:, ::2], a[34::-1]):
         for right in (b[:, :21], b[:, :21].T.copy().T):
@@ -76,7 +81,8 @@ def test_an_element_of_a_product_has_the_same_bits_wherever_it_is_computed(by_ke
 
 @needs_kernels
 def test_non_finite_values_stay_in_their_row_and_column(by_kernel):
-    a, b = np.ones((13, 20), np.float32), np.ones((20, 37), np.float32)
+    a = np.ones((13, 20), np.float32)
+    b = np.ones((20, 37), np.float32)
     a[5, 3], a[9, 0], a[11, 7], b[19, 36] = np.nan, np.inf, -np.inf, np.inf
     out = products.matmul_into(np.empty((13, 37), np.float32), a, b, None)
     reference_value = np.full((13, 37), 20.0)
@@ -87,7 +93,8 @@ def test_non_finite_values_stay_in_their_row_and_column(by_kernel):
 
 @needs_kernels
 def test_one_matrix_may_be_both_factors_and_one_row_be_all_of_them(by_kernel):
-    x, row = factor(40, 40, "rows", 0), factor(1, 40, "rows", 1)
+    x = factor(40, 40, "rows", 0)
+    row = factor(1, 40, "rows", 1)
     close = {"rtol": 0, "atol": 1e-4}
     np.testing.assert_allclose(products.matmul_into(np.empty_like(x), x, x.T), x.astype(np.float64) @ x.T, **close)
     same = np.broadcast_to(row, (40, 40))
@@ -100,7 +107,8 @@ def test_one_thread_takes_the_kernel_where_it_is_faster_for_every_object_that_sa
     kernels = SimpleNamespace(product=lambda out, a, b, bias: taken.append(1))
     monkeypatch.setattr(native, "_native", kernels)
     monkeypatch.setattr(products, "MAX_RIGHT", 100)
-    own, sent = np.dtype(np.float32), pickle.loads(pickle.dumps(np.dtype(np.float32)))
+    own = np.dtype(np.float32)
+    sent = pickle.loads(pickle.dumps(np.dtype(np.float32)))
     for has_kernel, threads, dtype, shape, expected in [
         (True, 1, own, (8, 32), 1),
         (True, 1, sent, (8, 32), 1),

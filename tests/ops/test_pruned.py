@@ -25,8 +25,10 @@ def sparse(k, n, density):
 @pytest.mark.parametrize("size", [(1, 8, 1), (2, 9, 8), (3, 17, 9), (5, 100, 33), (1, 400, 70)])
 def test_a_product_is_that_of_the_whole_matrix(implementation, size, density):
     m, k, n = size
-    weight, x = sparse(k, n, density), np.random.default_rng(0).normal(size=(m, k)).astype(np.float32)
-    bias, out = np.arange(n, dtype=np.float32), np.full((m + 1, n), 7, np.float32)
+    weight = sparse(k, n, density)
+    x = np.random.default_rng(0).normal(size=(m, k)).astype(np.float32)
+    bias = np.arange(n, dtype=np.float32)
+    out = np.full((m + 1, n), 7, np.float32)
     packed = operations.pack_pruned(weight)
     for added in (bias, None):
         implementation.pruned_product_into(out[:m], x, *packed, added)
@@ -36,7 +38,8 @@ def test_a_product_is_that_of_the_whole_matrix(implementation, size, density):
 
 
 def test_a_row_has_the_same_bits_among_any_others():
-    weight, x = sparse(300, 50, 0.1), np.random.default_rng(0).normal(size=(7, 300)).astype(np.float32)
+    weight = sparse(300, 50, 0.1)
+    x = np.random.default_rng(0).normal(size=(7, 300)).astype(np.float32)
     packed = operations.pack_pruned(weight)
     whole = operations.pruned_product_into(np.empty((7, 50), np.float32), x, *packed)
     for i in range(7):
@@ -48,7 +51,8 @@ def test_a_row_has_the_same_bits_among_any_others():
 def test_each_weight_is_in_one_step():
     weight = sparse(100, 33, 0.2)
     ends, starts, places, values = operations.pack_pruned(weight)
-    actual, first = np.zeros((100, 40), np.float32), 0
+    actual = np.zeros((100, 40), np.float32)
+    first = 0
     for strip, last in enumerate(ends):
         for i in range(first, last):
             np.add.at(actual, (starts[i] + (places[i] >> packed.BITS & 7), np.arange(8) + 8 * strip), values[i])

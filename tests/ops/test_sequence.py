@@ -27,10 +27,13 @@ def close(actual, expected, dtype, scale=1.0):
 def test_norm(dtype, shape, centred, implementation):
     x, dy = rng().normal(3, 2, (2, *shape)).astype(dtype)
     weight, bias = rng(1).normal(size=(2, shape[1])).astype(dtype)
-    y, dx, (mean, inverse) = np.empty_like(x), np.empty_like(x), np.empty((2, len(x)), dtype)
+    y = np.empty_like(x)
+    dx = np.empty_like(x)
+    (mean, inverse) = np.empty((2, len(x)), dtype)
     implementation.layer_norm_into(y, mean, inverse, x, weight, bias if centred else None)
     implementation.layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred)
-    wide, slope = x.astype(np.float64), dy.astype(np.float64) * weight
+    wide = x.astype(np.float64)
+    slope = dy.astype(np.float64) * weight
     middle = wide - wide.mean(1, keepdims=True) if centred else wide
     factor = 1 / np.sqrt((middle**2).mean(1, keepdims=True) + sequence.EPSILON)
     expected = middle * factor
@@ -51,7 +54,9 @@ def test_norm(dtype, shape, centred, implementation):
 def test_attention(dtype, context, heads, width, b):
     x = rng().normal(size=(b * context, 3 * heads * width)).astype(dtype)
     dy = rng(1).normal(size=(b * context, heads * width)).astype(dtype)
-    y, norms, dx = np.full_like(dy, np.nan), np.empty((b, heads, context), dtype), np.full_like(x, np.nan)
+    y = np.full_like(dy, np.nan)
+    norms = np.empty((b, heads, context), dtype)
+    dx = np.full_like(x, np.nan)
     attention.attention_into(y, norms, x, heads)
     attention.attention_backward_into(dx, dy, y, norms, x, heads)
     for s in range(b):
@@ -73,7 +78,8 @@ def test_attention_survives_large_scores_and_lets_nan_pass():
     x = np.zeros((8, 12), np.float32)
     x[:, :8] = 1e4 * rng().normal(size=(8, 8))
     x[:, 8:] = rng(1).normal(size=(8, 4))
-    y, norms = np.empty((8, 4), np.float32), np.empty((1, 2, 8), np.float32)
+    y = np.empty((8, 4), np.float32)
+    norms = np.empty((1, 2, 8), np.float32)
     attention.attention_into(y, norms, x, 2)
     assert np.isfinite(y).all()
     assert (np.abs(y) <= np.abs(x[:, 8:]).max() + 1e-5).all()
@@ -83,7 +89,8 @@ def test_attention_survives_large_scores_and_lets_nan_pass():
 
 
 def test_attention_requires_contiguous_arrays_of_one_dtype():
-    x, norms = np.zeros((4, 6), np.float32), np.zeros((1, 1, 4), np.float32)
+    x = np.zeros((4, 6), np.float32)
+    norms = np.zeros((1, 1, 4), np.float32)
     with pytest.raises(TypeError, match="expected norms of float64, got float32"):
         attention.attention_into(np.zeros((4, 2)), norms, x, 1)
     with pytest.raises(ValueError, match="not contiguous"):
@@ -95,7 +102,8 @@ def test_attention_without_kernels_is_the_same(monkeypatch):
     outcomes = []
     for kernels in (native.kernels(), None):
         monkeypatch.setattr(native, "_native", kernels)
-        y, norms = np.empty((24, 6), np.float32), np.empty((2, 3, 12), np.float32)
+        y = np.empty((24, 6), np.float32)
+        norms = np.empty((2, 3, 12), np.float32)
         attention.attention_into(y, norms, x, 3)
         outcomes.append((y, norms))
     for a, b in zip(*outcomes, strict=True):
@@ -104,14 +112,17 @@ def test_attention_without_kernels_is_the_same(monkeypatch):
 
 @pytest.mark.parametrize("dtype", F)
 def test_embedding(dtype):
-    table, positions = rng().normal(size=(5, 3)).astype(dtype), rng(1).normal(size=(4, 3)).astype(dtype)
-    tokens, dy = np.array([3, 6, 7, 2, 3, 0, 9, 6]), rng(2).normal(size=(8, 3)).astype(dtype)
+    table = rng().normal(size=(5, 3)).astype(dtype)
+    positions = rng(1).normal(size=(4, 3)).astype(dtype)
+    tokens = np.array([3, 6, 7, 2, 3, 0, 9, 6])
+    dy = rng(2).normal(size=(8, 3)).astype(dtype)
     y = sequence.embed_into(np.empty((8, 3), dtype), tokens, table, 3, positions)
     inside = (tokens >= 3) & (tokens < 8)
     expected = np.where(inside[:, None], table[np.where(inside, tokens - 3, 0)], 0) + np.tile(positions, (2, 1))
     close(y, expected, dtype)
     close(sequence.embed_into(y, tokens, table, 3), expected - np.tile(positions, (2, 1)), dtype)
-    dtable, dpositions = np.full_like(table, np.nan), np.full_like(positions, np.nan)
+    dtable = np.full_like(table, np.nan)
+    dpositions = np.full_like(positions, np.nan)
     sequence.embed_gradients_into(dtable, dpositions, dy, tokens, 3)
     back = np.zeros((5, 3))
     np.add.at(back, tokens[inside] - 3, dy[inside])
@@ -141,7 +152,8 @@ def test_cross_entropy_of_cut_columns(dtype, implementation):
     parts = []
     for first in (0, 5):
         half = np.ascontiguousarray(logits[:, first : first + 5])
-        out, both = np.empty_like(half), np.empty((2, 6))
+        out = np.empty_like(half)
+        both = np.empty((2, 6))
         implementation.exponentials_into(out, *both, half, top, labels, first)
         parts.append((out, both))
     sums, picked = parts[0][1] + parts[1][1]
@@ -161,7 +173,9 @@ def test_cross_entropy_of_cut_columns(dtype, implementation):
 def test_bias_with_gelu_and_sums_of_columns(dtype, shape):
     z, dy = rng().normal(0, 2, (2, *shape)).astype(dtype)
     bias = rng(1).normal(size=shape[1]).astype(dtype)
-    y, slope, sums = z.copy(), np.full_like(z, np.nan), np.full(shape[1], np.nan, dtype)
+    y = z.copy()
+    slope = np.full_like(z, np.nan)
+    sums = np.full(shape[1], np.nan, dtype)
     rows.bias_gelu_into(y, slope, bias)
     wide = z.astype(np.float64) + bias
     phi = np.array([0.5 * math.erfc(-v / math.sqrt(2)) for v in wide.reshape(-1)]).reshape(shape)
@@ -181,13 +195,15 @@ def test_gelu_by_tanh(dtype, kernel, monkeypatch):
         monkeypatch.setattr(native, "is_native", lambda: False)
     z = np.concatenate([np.linspace(-9, 9, 1000), [-1e4, -50, 0, 50, 90, 1e4]]).astype(dtype).reshape(2, -1)
     bias = np.full(z.shape[1], 0.25, dtype)
-    y, slope = z.copy(), np.full_like(z, np.nan)
+    y = z.copy()
+    slope = np.full_like(z, np.nan)
     rows.bias_gelu_into(y, slope, bias, by_tanh=True)
     torch = pytest.importorskip("torch")
     x = torch.tensor(z.astype(np.float64) + 0.25, requires_grad=True)
     expected = torch.nn.functional.gelu(x, approximate="tanh")
     (gradient,) = torch.autograd.grad(expected.sum(), x)
-    expected, gradient = expected.detach().numpy(), gradient.numpy()
+    expected = expected.detach().numpy()
+    gradient = gradient.numpy()
     np.testing.assert_allclose(y, expected, rtol=1e-5 if dtype == np.float32 else 1e-12, atol=2e-6)
     close(slope, gradient, dtype, 4)
 
@@ -213,7 +229,8 @@ def test_a_sum_of_squares_has_the_same_bits_on_every_machine():
     """Each 32nd square, then the rest, then these sums, all in their order: test_native.py looks at older processors too."""
     for n in (0, 5, 32, 1000, 4999):
         x = rng(n).normal(size=n).astype(np.float32)
-        squares, whole = x.astype(np.float64) ** 2, n // 32 * 32
+        squares = x.astype(np.float64) ** 2
+        whole = n // 32 * 32
         lanes = np.add.accumulate(np.vstack([np.zeros(32), squares[:whole].reshape(-1, 32)]))[-1]
         expected = np.add.accumulate([0.0, *squares[whole:], *lanes])[-1]
         assert not native.is_native() or fused.sum_of_squares(x) == expected

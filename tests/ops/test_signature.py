@@ -389,7 +389,8 @@ def test_no_operation_of_the_package_is_unchecked():
 
 
 def test_the_last_arguments_may_be_left_out_if_they_have_defaults():
-    tokens, table = i(2, 3, 2), f(5, 4)
+    tokens = i(2, 3, 2)
+    table = f(5, 4)
     for passed, expected in (((), table[tokens]), ((2,), table[tokens - 2]), ((2, f(1, 4) * 0), table[tokens - 2])):
         np.testing.assert_array_equal(ops.embed_into(f(3, 4), tokens, table, *passed), expected)
     with pytest.raises(TypeError, match="'table'"):

@@ -8,7 +8,9 @@ from hpcai.ops import sparse as fast
 from hpcai.ops.reference import sparse as reference
 from hpcai.ops.reference.sparse import packed
 
-FEATURES, ROWS, WIDTH = 40, 90, 3
+FEATURES = 40
+ROWS = 90
+WIDTH = 3
 NONE = np.full(1, -1)
 """No feature is frequent."""
 
@@ -27,9 +29,12 @@ def drawn(seed=0):
 def steps(module, matrix, parameters, work, kept=NONE, ranks=1, share=64):
     """Make steps on copies of weights, bias and, if given, factors. Returns: all parameters, and the sums of losses."""
     (cells, starts, labels), (weight, bias, *more) = matrix, [one.copy() for one in parameters]
-    cells, heads, factors = cells.copy(), np.empty(ROWS, np.int64)[: len(labels)], more[0] if more else None
+    cells = cells.copy()
+    heads = np.empty(ROWS, np.int64)[: len(labels)]
+    factors = more[0] if more else None
     module.put_first_into(cells, heads, starts, kept)
-    shared, places = np.zeros((len(kept), 1 if factors is None else 1 + WIDTH), weight.dtype), np.flatnonzero(kept >= 0)
+    shared = np.zeros((len(kept), 1 if factors is None else 1 + WIDTH), weight.dtype)
+    places = np.flatnonzero(kept >= 0)
     tables = [(weight, shared[:, 0])] + ([] if factors is None else [(factors, shared[:, 1:])])
     for table, column in tables:
         column[places] = table[kept[places]]
@@ -86,14 +91,20 @@ def lockstep(ranks, told, share=64, features=64, count=16384):
     rng = np.random.default_rng(0)
     drawn = (features ** rng.random((count, 8))).astype(int)  # feature f in about 1 / f of the samples
     labels = (rng.random(count) < 1 / (1 + np.exp(-rng.normal(0, 1, features)[drawn].sum(1)))).astype(int)
-    cells, starts, heads = packed(drawn.reshape(-1), np.ones(drawn.size)), np.arange(0, drawn.size + 1, 8), np.full(count, 8)
-    shared, curvature = np.zeros((features, 1)), 9 / 4 * np.bincount(drawn.reshape(-1), minlength=features) / count
+    cells = packed(drawn.reshape(-1), np.ones(drawn.size))
+    starts = np.arange(0, drawn.size + 1, 8)
+    heads = np.full(count, 8)
+    shared = np.zeros((features, 1))
+    curvature = 9 / 4 * np.bincount(drawn.reshape(-1), minlength=features) / count
     curvature[0] = 9 / 4
     for at in range(0, 3 * count, ranks * share):
-        losses, before = np.zeros(1), shared.copy()
+        losses = np.zeros(1)
+        before = shared.copy()
         for rank in range(ranks):
-            own, rows = before.copy(), (at + rank * share + np.arange(share)) % count
-            samples, work = (cells, starts, heads, labels), (rows, np.array([share]), np.full(1, 0.1), losses)
+            own = before.copy()
+            rows = (at + rank * share + np.arange(share)) % count
+            samples = (cells, starts, heads, labels)
+            work = (rows, np.array([share]), np.full(1, 0.1), losses)
             fast.sparse_steps_into(np.zeros(features), own, curvature, *samples, *work, np.zeros(1, int), told, share)
             shared += own - before
     return losses[0] / ranks / share

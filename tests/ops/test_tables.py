@@ -54,7 +54,8 @@ def stated_in_python():
 
 
 def test_every_table_of_the_kernels_is_the_one_of_python():
-    theirs, ours = native.kernels().tables(), stated_in_python()
+    theirs = native.kernels().tables()
+    ours = stated_in_python()
     assert theirs.keys() == ours.keys()
     assert {name: (table, ours[name]) for name, table in theirs.items() if table != ours[name]} == {}
 
@@ -83,7 +84,8 @@ def test_a_key_has_its_numbers_where_its_fields_say():
 
 def test_the_short_way_compares_the_same_numbers_as_the_long_way(monkeypatch):
     """Rank 0 goes the short way, where C++ makes the key, and rank 1 the long way, where Python does."""
-    long_way, went = Communicator._checked_collective, set()
+    long_way = Communicator._checked_collective
+    went = set()
 
     def noted(comm, *arguments):
         went.add(comm.rank)

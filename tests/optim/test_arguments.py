@@ -69,7 +69,8 @@ def test_updates_refuse_arrays_that_do_not_fit(name):
 def test_updates_refuse_steps_rates_and_states_that_make_no_sense(name):
     optimizer = MAKERS[name]()
     params = np.ones(LAYOUT.size)
-    state, before = optimizer.init(params), params.copy()
+    state = optimizer.init(params)
+    before = params.copy()
     for step, lr, scale in (
         (-1, 0.1, 1.0),
         (0.5, 0.1, 1.0),

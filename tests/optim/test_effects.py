@@ -11,7 +11,8 @@ from hpcai.optim import schedules
 
 LAYOUT = arena.layout({"first": (3, 5), "second": (4,)})
 WHERE = [slice(slot.start, slot.stop) for slot in LAYOUT.slots]
-LR, SCALE = 0.03, 0.4
+LR = 0.03
+SCALE = 0.4
 
 
 def direction(g, state, beta1, beta2, eps):
@@ -54,7 +55,9 @@ def test_all_arguments_count_together(case):
     actual = np.zeros(LAYOUT.size)
     for where in WHERE:
         actual[where] = rng.normal(size=where.stop - where.start)
-    textbook, states, state = actual.copy(), [{} for _ in WHERE], optimizer.init(actual)
+    textbook = actual.copy()
+    states = [{} for _ in WHERE]
+    state = optimizer.init(actual)
     for step in range(5):
         grads = np.zeros(LAYOUT.size)
         for where, inner in zip(WHERE, states, strict=True):
@@ -69,7 +72,8 @@ def test_muon_takes_its_matrices_in_any_order():
     a, _, c = layout.slots
     actual = []
     for matrices in ([a, c], [c, a], [c], []):
-        p, optimizer = np.linspace(-1, 1, layout.size), optim.muon(layout, matrices)
+        p = np.linspace(-1, 1, layout.size)
+        optimizer = optim.muon(layout, matrices)
         optimizer.update(p, np.cos(np.arange(layout.size)), optimizer.init(p), 0, LR, 1.0)
         actual.append(p)
     assert np.array_equal(actual[0], actual[1])
@@ -97,7 +101,8 @@ def test_a_warm_up_goes_with_every_other_argument(schedule, textbook):
 
 
 def test_lamb_moves_arrays_that_begin_as_zeros():
-    p, optimizer = np.zeros(LAYOUT.size), optim.lamb(LAYOUT, weight_decay=0.0)
+    p = np.zeros(LAYOUT.size)
+    optimizer = optim.lamb(LAYOUT, weight_decay=0.0)
     optimizer.update(p, np.ones_like(p), optimizer.init(p), 0, 0.5, 1.0)
     for where in WHERE:
         assert np.allclose(p[where], -0.5, atol=1e-5)  # without a norm of its own an array goes as far as by Adam

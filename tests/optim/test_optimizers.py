@@ -45,7 +45,8 @@ def textbook_adam(p, gs, wd, decoupled):
     m = v = 0
     for t, g in enumerate(gs, 1):
         g = g if decoupled else g + wd * p
-        m, v = 0.9 * m + 0.1 * g, 0.999 * v + 0.001 * g * g
+        m = 0.9 * m + 0.1 * g
+        v = 0.999 * v + 0.001 * g * g
         step = (m / (1 - 0.9**t)) / (np.sqrt(v / (1 - 0.999**t)) + 1e-8)
         p = p - 0.01 * t * (step + (wd * p if decoupled else 0))
     return p
@@ -54,7 +55,8 @@ def textbook_adam(p, gs, wd, decoupled):
 def textbook_lamb(p, gs, wd):
     p, m, v = p.copy(), np.zeros_like(p), np.zeros_like(p)
     for t, g in enumerate(gs, 1):
-        m, v = 0.9 * m + 0.1 * g, 0.999 * v + 0.001 * g * g
+        m = 0.9 * m + 0.1 * g
+        v = 0.999 * v + 0.001 * g * g
         u = (m / (1 - 0.9**t)) / (np.sqrt(v / (1 - 0.999**t)) + 1e-6) + wd * p
         for s in LAYOUT.slots:
             at = slice(s.start, s.stop)
@@ -64,8 +66,11 @@ def textbook_lamb(p, gs, wd):
 
 def textbook_muon(p, gs, wd):
     """Newton-Schulz steps apply a polynomial to each singular value."""
-    a, other, p = LAYOUT.slots[0], textbook_adam(p, gs, wd, True), p.copy()
-    w, m = p[a.start : a.stop].reshape(a.shape), 0
+    a = LAYOUT.slots[0]
+    other = textbook_adam(p, gs, wd, True)
+    p = p.copy()
+    w = p[a.start : a.stop].reshape(a.shape)
+    m = 0
     for t, g in enumerate(gs, 1):
         g = g[a.start : a.stop].reshape(a.shape)
         m = 0.95 * m + 0.05 * g
@@ -112,7 +117,8 @@ def test_muon_is_that_of_torch(shape, monkeypatch):
     """torch orthogonalizes in bfloat16, with which 1e-6 has no meaning; here it does so in f64."""
     torch = pytest.importorskip("torch")
     monkeypatch.setattr(torch.Tensor, "bfloat16", lambda x: x.clone())
-    layout, rng = arena.layout({"weight": shape}), np.random.default_rng(0)
+    layout = arena.layout({"weight": shape})
+    rng = np.random.default_rng(0)
     params = rng.normal(size=layout.size)
     weight = torch.nn.Parameter(torch.tensor(params.reshape(shape)))
     theirs = torch.optim.Muon([weight], lr=0.01, weight_decay=0.1, momentum=0.95, adjust_lr_fn="match_rms_adamw")

@@ -27,7 +27,8 @@ RUNS = {
 }
 """tp=4 and pp=4 have neighbors on the node and on the other node."""
 
-STEPS, WARM_STEPS = 4, 2
+STEPS = 4
+WARM_STEPS = 2
 
 NUMBERS_BYTES = 64
 """What a step may copy to the host in all: the loss, the norm and the like. The smallest activation has 128 bytes."""
@@ -37,9 +38,11 @@ def train_all():
     """Run on 4 ranks. Train on CPUs and on GPUs, and write each rank's calls of CUDA for each step."""
     import hpcai
 
-    comm, folder = hpcai.init(), Path(sys.argv[1])
+    comm = hpcai.init()
+    folder = Path(sys.argv[1])
     device.library("cupy")
-    step, steps = loop._step, []
+    step = loop._step
+    steps = []
 
     def counted(*arguments):
         with device.calls() as calls:

@@ -55,7 +55,8 @@ def test_bubbles_are_those_of_the_papers(name, ranks, micros, chunks):
 @pytest.mark.parametrize("ranks", RANKS)
 def test_kept_activations_are_bounded(ranks):
     def most(order):
-        kept, peak = 0, 0
+        kept = 0
+        peak = 0
         for action in order:
             kept += {"F": 1, "B": -1, "W": -1, "I": 0}[action.kind]
             peak = max(peak, kept)

@@ -11,7 +11,8 @@ from hpcai.parallel import stages
 @pytest.mark.parametrize("seed", range(20))
 def test_the_cut_minimises_the_slowest_stage(seed):
     rng = np.random.default_rng(seed)
-    costs, count = rng.random(rng.integers(1, 9)), int(rng.integers(1, 5))
+    costs = rng.random(rng.integers(1, 9))
+    count = int(rng.integers(1, 5))
     if len(costs) < count:
         with pytest.raises(UsageError, match="too few for"):
             stages.balanced_cut(costs, count)

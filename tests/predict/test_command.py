@@ -13,7 +13,8 @@ from tests.predict.test_predictions import SIZE, table
 from tests.serve.trained import trained
 
 pytestmark = command.needs_mpirun
-ROWS, KILLS = int(os.environ.get("HPCAI_PREDICTED_ROWS", "60000")), 10
+ROWS = int(os.environ.get("HPCAI_PREDICTED_ROWS", "60000"))
+KILLS = 10
 PROGRAM = ("-m", "hpcai.predict")
 
 
@@ -31,7 +32,8 @@ def test_killed_and_started_again_every_row_comes_once(tmp_path, ready):
     code, out, err = command.run(1, *arguments, tmp_path / "whole.csv", program=PROGRAM)
     assert (code, err) == (0, "")
     assert f"rows           {ROWS:,} in" in out
-    rng, file = random.Random(0), tmp_path / "some.csv"
+    rng = random.Random(0)
+    file = tmp_path / "some.csv"
     for kills in range(KILLS + 1):
         job = command.start(rng.choice([1, 2, 3]), *arguments, file, program=PROGRAM, errors=tmp_path / "errors")
         if kills < KILLS:
@@ -46,7 +48,8 @@ def test_killed_and_started_again_every_row_comes_once(tmp_path, ready):
 
 def test_metrics_are_printed_and_written(tmp_path, ready):
     pytest.importorskip("matplotlib")
-    figures, picture = tmp_path / "figures.json", tmp_path / "confusion.png"
+    figures = tmp_path / "figures.json"
+    picture = tmp_path / "confusion.png"
     options = ("--summary", figures, "--plot", picture, "--rows", "test")
     code, out, err = command.run(2, ready[0], "--data", table(tmp_path), *options, program=PROGRAM)
     assert (code, err) == (0, "")

@@ -13,7 +13,9 @@ from hpcai.predict.__main__ import main
 from hpcai.predict.predictions import predictions
 from tests.serve.trained import trained
 
-KINDS, ROWS, PARTS_OF = "xyz", 900, 1 << 12
+KINDS = "xyz"
+ROWS = 900
+PARTS_OF = 1 << 12
 
 
 @pytest.fixture(autouse=True)
@@ -25,7 +27,9 @@ def several_parts(monkeypatch):
 def columns(rows, seed):
     """Numbers a and b, a category, a class of three and a quantity. The classes' order by name is not that by a."""
     rng = np.random.default_rng(seed)
-    a, b, kind = rng.normal(3, 2, rows).round(3), rng.normal(-400, 90, rows).round(1), rng.integers(0, 3, rows)
+    a = rng.normal(3, 2, rows).round(3)
+    b = rng.normal(-400, 90, rows).round(1)
+    kind = rng.integers(0, 3, rows)
     size = np.array(["small", "large", "medium"])[np.digitize(a + kind + rng.normal(0, 1, rows), (3, 5))]
     return {"a": a, "b": b, "kind": np.array([*KINDS])[kind], "size": size, "price": (1000 + 50 * a - b + 9 * kind).round(2)}
 
@@ -137,7 +141,8 @@ def test_metrics_of_classes_are_those_of_the_rows_asked_for(ready, tmp_path, cap
     kept = slice(None) if rows == "all" else predictions(runs["size"], new, rows="test").columns["row"] - 1
     loss, accuracy, confusion = judged(probabilities(runs["size"], table)[kept], table["size"][kept])
     assert main([runs["size"], "--data", new, "--rows", rows, "--summary", str(tmp_path / "made" / "s.json")]) == 0
-    summary, out = json.loads((tmp_path / "made" / "s.json").read_text()), capsys.readouterr().out
+    summary = json.loads((tmp_path / "made" / "s.json").read_text())
+    out = capsys.readouterr().out
     assert summary["test_loss"] == pytest.approx(loss, rel=1e-4)
     assert (summary["test_accuracy"], summary["confusion"]) == (accuracy, confusion)
     shown = [line.split() for line in out.splitlines()]
@@ -145,7 +150,9 @@ def test_metrics_of_classes_are_those_of_the_rows_asked_for(ready, tmp_path, cap
         assert line in shown
     for i, name in enumerate(NAMES):  # rows of the matrix are the true classes
         assert [str(i), name, *map(str, confusion[i])] in shown
-        support, right, predicted = sum(confusion[i]), confusion[i][i], sum(row[i] for row in confusion)
+        support = sum(confusion[i])
+        right = confusion[i][i]
+        predicted = sum(row[i] for row in confusion)
         wrong = max((count, -j) for j, count in enumerate(confusion[i]) if j != i)
         figures = [f"{metric:.4f}" for metric in (right / predicted, right / support, 2 * right / (predicted + support))]
         assert [name, *figures, str(support), NAMES[-wrong[1]], f"({wrong[0]})"] in shown
@@ -153,13 +160,12 @@ def test_metrics_of_classes_are_those_of_the_rows_asked_for(ready, tmp_path, cap
 
 def test_regression_metrics_are_in_the_targets_unit(ready, tmp_path, capsys):
     runs, new, table = ready
-    off, spread = prices(runs["price"], table) - table["price"], table["price"] - table["price"].mean()
+    off = prices(runs["price"], table) - table["price"]
+    spread = table["price"] - table["price"].mean()
     expected = {"mae": abs(off).mean(), "rmse": (off**2).mean() ** 0.5, "r2": 1 - (off**2).sum() / (spread**2).sum()}
     assert main([runs["price"], "--data", new, "--summary", str(tmp_path / "s.json")]) == 0
-    summary, shown = (
-        json.loads((tmp_path / "s.json").read_text()),
-        [line.split() for line in capsys.readouterr().out.splitlines()],
-    )
+    summary = json.loads((tmp_path / "s.json").read_text())
+    shown = [line.split() for line in capsys.readouterr().out.splitlines()]
     for name, value in expected.items():
         assert summary[f"test_{name}"] == pytest.approx(value, rel=1e-3), name
         assert [name.upper(), f"{summary[f'test_{name}']:.4g}"] in shown
@@ -232,7 +238,8 @@ class Killed(BaseException):
 
 def killed(monkeypatch, path, data, file, **options):
     """Predict until some parts are there, and end."""
-    write, left = parts.FolderStore.write, [3]
+    write = parts.FolderStore.write
+    left = [3]
 
     def strike(self, part):
         left[0] -= 1
@@ -251,7 +258,8 @@ def test_metrics_count_the_parts_of_an_earlier_start_too(ready, tmp_path, monkey
     runs, _, table = ready
     new = written(tmp_path / "new.csv", table | {"kind": np.where(np.arange(ROWS) < 9, "w", table["kind"])})
     killed(monkeypatch, runs[label], new, tmp_path / "o.csv")
-    predicted, whole = predictions(runs[label], new, output=tmp_path / "o.csv"), predictions(runs[label], new)
+    predicted = predictions(runs[label], new, output=tmp_path / "o.csv")
+    whole = predictions(runs[label], new)
     assert predicted[1:] == whole[1:]
     assert (predicted.unseen, predicted.rows) == ({"kind": ["w"]}, ROWS)
 

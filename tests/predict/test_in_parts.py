@@ -8,7 +8,8 @@ import hpcai
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 RNG = np.random.default_rng(0)
-X, Y = RNG.normal(size=(95, 4)).astype(np.float32), np.array([2, 10, 1])[RNG.integers(0, 3, 95)]
+X = RNG.normal(size=(95, 4)).astype(np.float32)
+Y = np.array([2, 10, 1])[RNG.integers(0, 3, 95)]
 GPT = {"layers": 1, "width": 8, "heads": 2, "context": 8}
 
 

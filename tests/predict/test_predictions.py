@@ -41,7 +41,8 @@ def sparse(folder):
 
 
 def archive(folder):
-    x, y = np.random.default_rng(0).integers(0, 255, (90, 6, 6, 1), np.uint8), np.arange(90) % 3 + 5
+    x = np.random.default_rng(0).integers(0, 255, (90, 6, 6, 1), np.uint8)
+    y = np.arange(90) % 3 + 5
     np.savez(folder / "some.npz", x=x, y=y)
     return f"npz:{folder / 'some.npz'}"
 
@@ -139,9 +140,11 @@ class Killed(BaseException):
 @pytest.mark.usefixtures("short_parts")
 def test_a_run_interrupted_at_any_point_continues(tmp_path, ready, monkeypatch):
     path, data = ready
-    whole, file = tmp_path / "whole.csv", tmp_path / "some.csv"
+    whole = tmp_path / "whole.csv"
+    file = tmp_path / "some.csv"
     predictions(path, data, output=whole)
-    calls, rng = [0], np.random.default_rng(0)
+    calls = [0]
+    rng = np.random.default_rng(0)
     for name in ("fsync", "replace", "rename"):
         original = getattr(parts.os, name)
 
@@ -179,7 +182,8 @@ def test_the_output_replaces_no_folder_pipe_or_link(tmp_path):
 
 def test_a_part_is_claimed_once_in_each_run(tmp_path):
     for _ in range(2):  # the second as after a kill
-        store, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
+        store = parts.FolderStore(tmp_path / "a.csv", "x")
+        other = parts.FolderStore(tmp_path / "a.csv", "x")
         done, other.claims = store.begin()
         assert not done
         assert [(other.claim(number), store.claim(number), other.claim(number)) for number in range(3)] == [
@@ -189,7 +193,8 @@ def test_a_part_is_claimed_once_in_each_run(tmp_path):
 
 def test_a_command_knows_that_another_has_written_the_file(tmp_path):
     (tmp_path / "a.csv").write_text("of an earlier command")
-    store, other = parts.FolderStore(tmp_path / "a.csv", "x"), parts.FolderStore(tmp_path / "a.csv", "x")
+    store = parts.FolderStore(tmp_path / "a.csv", "x")
+    other = parts.FolderStore(tmp_path / "a.csv", "x")
     store.begin()
     assert not other.finished_elsewhere
     store.join(0, [OutputColumn("prediction", np.zeros(0))])
@@ -198,7 +203,8 @@ def test_a_command_knows_that_another_has_written_the_file(tmp_path):
 
 def test_parts_of_other_options_are_not_reused(tmp_path, ready, monkeypatch):
     path, data = ready
-    file, join = tmp_path / "some.csv", parts.FolderStore.join
+    file = tmp_path / "some.csv"
+    join = parts.FolderStore.join
     monkeypatch.setattr(parts.FolderStore, "join", lambda *arguments: (_ for _ in ()).throw(Killed))
     with pytest.raises(Killed):
         predictions(path, data, output=file, top=1)
@@ -256,7 +262,8 @@ def test_invalid_data_and_options_are_refused(tmp_path, ready):
 
 
 def test_names_of_several_lines_are_cells_of_csv(tmp_path):
-    x, names = np.eye(4), ["a\nb", "a\r", 'a"', "a,"]
+    x = np.eye(4)
+    names = ["a\nb", "a\r", 'a"', "a,"]
     path, run = trained(tmp_path, "softmax", (np.repeat(x, 5, 0), np.repeat(names, 5)))
     np.savez(tmp_path / "x.npz", x=x)
     predictions(path, f"npz:{tmp_path / 'x.npz'}", output=tmp_path / "o.csv")
@@ -285,7 +292,8 @@ def test_names_of_classes_are_no_formulas_in_the_picture(tmp_path):
     matplotlib = pytest.importorskip("matplotlib")
     from matplotlib import text
 
-    names, drawn = [r"$\frac$", "$ 0 - $ 10", r"a\$b$", "x_1"], []
+    names = [r"$\frac$", "$ 0 - $ 10", r"a\$b$", "x_1"]
+    drawn = []
     classes = [{"name": name, "precision": 1.0, "recall": 1.0, "f1": 1.0, "support": 1} for name in names]
     preprocess = text.Text._preprocess_math
     with pytest.MonkeyPatch.context() as patch:

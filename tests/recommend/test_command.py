@@ -52,7 +52,8 @@ def test_generated_clicks_have_the_probabilities_that_the_generator_states():
 
 def test_auc_counts_pairs():
     rng = np.random.default_rng(0)
-    scores, clicked = rng.integers(9, size=200), rng.random(200) < 0.3
+    scores = rng.integers(9, size=200)
+    clicked = rng.random(200) < 0.3
     assert model.auc(scores, clicked) == pytest.approx((np.sign(scores[clicked, None] - scores[~clicked]).mean() + 1) / 2)
 
 
@@ -85,7 +86,8 @@ def test_a_signalled_run_resumes_on_other_ranks_with_the_bits_of_one_process(rec
     assert code == 0, errors
     assert "continuing after step 200 of 300" in errors
     assert output.splitlines()[-1] == expected.splitlines()[-1]
-    one, many = newest(tmp_path / "one"), newest(tmp_path / "many")
+    one = newest(tmp_path / "one")
+    many = newest(tmp_path / "many")
     assert len(one) == 3
     assert all(np.array_equal(one[name], many[name]) for name in one)
 

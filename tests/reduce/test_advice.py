@@ -29,7 +29,8 @@ def test_curves_grow_and_are_the_same_on_all_ranks():
 def test_a_prediction_adds_the_link_s_time_for_the_bytes_sent(size):
     """On a link of 1 us a byte coding does not matter."""
     link = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))), call_s=0.0, byte_s=1e-6, hidden=1.0)
-    n, other = 10_240, 256
+    n = 10_240
+    other = 256
 
     def program(comm):
         plain = advice.predict([(n, exact()), (other, exact())], comm, link)
@@ -52,7 +53,8 @@ def test_the_best_choice_must_beat_the_first_by_a_margin():
 
 
 def test_backward_hides_a_fraction_of_the_shorter_time_but_not_the_last_bucket():
-    slow, short = Prediction("none", 0.25, 1.0, 0.0, last_s=0.25), Prediction("int8", 0.5, 0.25, 0.0, last_s=0.125)
+    slow = Prediction("none", 0.25, 1.0, 0.0, last_s=0.25)
+    short = Prediction("int8", 0.5, 0.25, 0.0, last_s=0.125)
     long_backward = advice.with_overlap([slow, short], share=0.5, backward_s=10.0)
     assert [prediction.hidden_s for prediction in long_backward] == [0.375, 0.0625]
     assert [prediction.seconds for prediction in long_backward] == [0.875, 0.6875]
@@ -124,7 +126,8 @@ def test_a_disturbed_measurement_of_short_arrays_makes_no_long_one_of_streams(mo
     monkeypatch.setattr(
         advice, "_measure_curve", lambda comm, call, make, largest: TimeCurve((128, 512, 1024), (1e-5, 1e-5, 1.0))
     )
-    copied, inner = [], np.copyto
+    copied = []
+    inner = np.copyto
 
     def copyto(target, source):
         copied.append(1)

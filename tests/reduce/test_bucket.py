@@ -33,7 +33,8 @@ def new_reducer(choices, ranks, feedback=True):
 @pytest.mark.parametrize("ranks", [3, 2, 1])
 def test_the_bits_and_counters_are_those_of_the_composed_public_reducers(ranks, feedback):
     def program(comm):
-        reducer, rng = new_reducer(CHOICES, ranks, feedback), np.random.default_rng(comm.rank)
+        reducer = new_reducer(CHOICES, ranks, feedback)
+        rng = np.random.default_rng(comm.rank)
         composed = by_parts([(where, policy(by_name(name, ranks, MATRIX, feedback=feedback), 100, 2)) for where, name in CHOICES])
         state = composed.init(np.zeros(1500, np.float32))
         assert reducer.name == composed.name

@@ -66,10 +66,12 @@ def test_all_ranks_get_the_same_mean_and_nothing_is_lost(hosts, name, n):
 @every_layout
 @pytest.mark.parametrize("name", ["int4", "topk:0.05"])
 def test_error_feedback_delivers_everything_also_from_the_residuals_of_another_layout(hosts, name):
-    reducer, ranks = by_name(name, len(hosts)), len(hosts)
+    reducer = by_name(name, len(hosts))
+    ranks = len(hosts)
 
     def program(comm):
-        state, delivered = reducer.init(data(0)), np.zeros(N)
+        state = reducer.init(data(0))
+        delivered = np.zeros(N)
         state.memory[:] = data(comm.rank, step=10)
         if name == "int4":
             state.inner.owed[:] = data(comm.rank, step=11) / ranks
@@ -131,7 +133,8 @@ def test_a_user_s_codec_encodes_each_element_once_a_node_and_is_cut_only_where_i
 
 @every_layout
 def test_each_element_has_one_owner_unless_two_nodes_gather(hosts):
-    layout, owners = NodeLayout(hosts), np.zeros(N, int)
+    layout = NodeLayout(hosts)
+    owners = np.zeros(N, int)
     for rank in range(layout.size):
         owners[owner_chunk(layout, N, rank)] += 1
     assert (owners == (len(layout.nodes) > 2)).all()
@@ -151,16 +154,20 @@ def test_a_node_with_another_length_is_an_error_on_all_ranks_and_changes_no_arra
 
 def bytes_on_links(monkeypatch, hosts, reducer):
     """Return the bytes that the transport carries from the busiest node in a reduction, after the one that splits the ranks."""
-    sent, send, node_of = Counter(), ThreadTransport.send, {}
+    sent = Counter()
+    send = ThreadTransport.send
+    node_of = {}
 
     def counting_send(self, x, to, lane=0):
-        source, target = self.ranks[self.rank], self.ranks[to]
+        source = self.ranks[self.rank]
+        target = self.ranks[to]
         if source in node_of and node_of[source] != node_of[target]:
             sent[source] += x.nbytes
         return send(self, x, to, lane)
 
     def program(comm):
-        x, own = data(comm.rank), comm.transport.ranks[comm.rank]
+        x = data(comm.rank)
+        own = comm.transport.ranks[comm.rank]
         reducer.reduce(x, comm, reducer.init(x))
         node_of.update(zip(comm.transport.ranks, hosts, strict=True))
         before = sent[own]
@@ -193,7 +200,8 @@ def large_layout(nodes, per_node, kind):
 @pytest.mark.parametrize("kind", ["even", "uneven", "cyclic"])
 @pytest.mark.parametrize("nodes, per_node", [(2, 6), (12, 8), (100, 128), pytest.param(1000, 128, marks=pytest.mark.slow)])
 def test_codecs_keep_their_ratio_on_full_nodes(nodes, per_node, kind):
-    layout, nbytes = large_layout(nodes, per_node, kind), 25 << 20
+    layout = large_layout(nodes, per_node, kind)
+    nbytes = 25 << 20
     uncompressed = 2 * nbytes * (nodes - 1) / nodes
     assert bytes_between_nodes(layout, "none", nbytes // 4) == uncompressed
     assert 0.25 < bytes_between_nodes(layout, "int8", nbytes // 4) / uncompressed <= 0.28
@@ -219,7 +227,9 @@ def test_a_codec_that_sends_more_than_none_says_so_once(hosts, name, warns, caps
 
 def test_counting_tells_the_levels_apart():
     def program(comm):
-        reducer, counting, x = by_name("int8", 6), Counting(comm), data(comm.rank)
+        reducer = by_name("int8", 6)
+        counting = Counting(comm)
+        x = data(comm.rank)
         reducer.reduce(x, counting, reducer.init(x))
         return [f"{call.level} {call.kind}" for call in counting.calls]
 
@@ -247,7 +257,8 @@ def test_both_levels_are_measured():
 
 def verified_reduction(comm):
     """Return the mean, or the ranks of `comm` that the error names."""
-    reducer, x = by_name("int8", comm.size), data(comm.rank)
+    reducer = by_name("int8", comm.size)
+    x = data(comm.rank)
     try:
         return reducer.reduce(x, verify.Verified(comm), reducer.init(x)).mean.tobytes()
     except SilentCorruption as error:
@@ -270,7 +281,8 @@ def test_checks_change_no_bit(hosts):
     ],
 )
 def test_a_payload_damaged_on_either_level_is_named_on_all_ranks(monkeypatch, hosts, call, on_node, ends):
-    intact, struck = getattr(Communicator, call), []
+    intact = getattr(Communicator, call)
+    struck = []
 
     def damaging(comm, x, *arguments):
         intact(comm, x, *arguments)

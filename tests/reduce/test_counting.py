@@ -65,7 +65,8 @@ def test_seconds_of_coding_and_communication_are_separated_exactly(monkeypatch):
     monkeypatch.setattr(counting, "perf_counter", clock)
 
     class FakeComm:
-        rank, size = 0, 2
+        rank = 0
+        size = 2
 
         def allreduce(self, x, op, *, algorithm):
             return clock.passes(8, x)
@@ -74,7 +75,8 @@ def test_seconds_of_coding_and_communication_are_separated_exactly(monkeypatch):
             for x in items:
                 yield clock.passes(2, x)
 
-    cost, row = CostRecord(), np.zeros(2, np.float32)
+    cost = CostRecord()
+    row = np.zeros(2, np.float32)
     assert (cost.count, cost.coding_s, Sent("allgather", 8).seconds) == (0, 0.0, 0.0)
     for turn in (1, 2):
         with cost.of(FakeComm(), "auto") as counted:
@@ -94,14 +96,16 @@ def test_seconds_of_an_exchange_are_separated_too(monkeypatch):
     monkeypatch.setattr(counting, "perf_counter", clock)
 
     class FakeComm:
-        rank, size = 0, 2
+        rank = 0
+        size = 2
 
         def exchange_each(self, items, own):
             for x in items:
                 yield clock.passes(3, own(clock.passes(2, x)))
 
     for count, beside in ((3, 2 * 1 + 3 * 32 + 2 * 4), (1, 0)):
-        cost, row = CostRecord(), np.zeros(2, np.float32)
+        cost = CostRecord()
+        row = np.zeros(2, np.float32)
         with cost.of(FakeComm(), "auto") as counted:
             rows = (clock.passes(1, row) for _ in range(count))
             for x in counted.exchange_each(rows, lambda came: clock.passes(32, came)):

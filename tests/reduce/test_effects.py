@@ -20,7 +20,8 @@ def arrived(make, steps=1, ranks=2, same=True):
 
     def program(comm):
         reducer = make(ranks)
-        state, means = reducer.init(np.zeros(N, np.float32)), []
+        state = reducer.init(np.zeros(N, np.float32))
+        means = []
         for step in range(steps):
             done = reducer.reduce(gradients(comm.rank, step * (not same)), comm, state)
             means.append(np.array(done.mean))

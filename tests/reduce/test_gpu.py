@@ -59,7 +59,8 @@ def history(hosts, reducer, xp, gradients):
 
     def program(comm):
         arrays = [device.on(xp, x) for x in gradients(comm.rank)]
-        state, seen = reducer.init(arrays[0]), []
+        state = reducer.init(arrays[0])
+        seen = []
         for x in arrays:
             reduced = reducer.reduce(x, comm, state)
             state = reduced.state
@@ -131,7 +132,8 @@ def test_power_sgd_agrees_with_the_cpu(cupy, rank):
 @pytest.mark.slow
 @pytest.mark.parametrize("places", [[], [(0, (23, 41))]], ids=["no matrix", "only a matrix"])
 def test_power_sgd_with_more_columns_than_a_thread_holds_stays_within_its_arrays(cupy, places):
-    reducer, results = by_name("powersgd:9", 1, places), []
+    reducer = by_name("powersgd:9", 1, places)
+    results = []
     for xp in (cupy, np):
         with device.guarded(alignment=4):
             x = device.on(xp, values("normal", 23 * 41))
@@ -145,7 +147,8 @@ def test_power_sgd_with_more_columns_than_a_thread_holds_stays_within_its_arrays
 @pytest.mark.parametrize("name", ["int8", "topk:0.1", "randomk:0.1", "powersgd:2", "stochastic"])
 def test_reductions_on_two_streams_share_no_scratch(cupy, name):
     """Nothing orders the streams, and the host is far ahead of both."""
-    places, comm = [(0, (16, 32))], SilentRank(0, 1)
+    places = [(0, (16, 32))]
+    comm = SilentRank(0, 1)
     reducer = error_feedback(by_gather(quantize.int8(stochastic=True))) if name == "stochastic" else by_name(name, 1, places)
     gradients = [values("normal", 600, seed) for seed in range(6)]
     arrays = device.on(cupy, gradients)
@@ -165,7 +168,8 @@ def test_reductions_on_two_streams_share_no_scratch(cupy, name):
 
 
 def test_power_sgd_refuses_matrices_outside_of_the_array(cupy):
-    reducer, x = by_name("powersgd:1", 1, [(0, (8, 8))]), cupy.zeros(63, np.float32)
+    reducer = by_name("powersgd:1", 1, [(0, (8, 8))])
+    x = cupy.zeros(63, np.float32)
     with pytest.raises(ValueError, match="length 64 or more"):
         reducer.reduce(x, SilentRank(0, 1), reducer.init(x))
 
@@ -200,7 +204,8 @@ def test_a_codec_of_two_functions_gets_aligned_gpu_arrays_in_one_piece(cupy, com
 
 
 def test_a_codec_with_a_replaced_function_loses_its_row_coder(cupy):
-    codec, x = quantize.int8(), cupy.empty(1, np.float32)
+    codec = quantize.int8()
+    x = cupy.empty(1, np.float32)
     assert row_coder_for(codec._replace(name="mine"), x) is not None
     assert row_coder_for(codec._replace(keep=None), x) is None
     assert row_coder_for(codec, np.empty(1, np.float32)) is None
@@ -221,7 +226,8 @@ def test_residuals_of_another_layout_are_delivered_as_on_the_cpu(cupy):
 @pytest.mark.slow
 def test_ranks_with_arrays_on_cpus_and_on_gpus_are_refused(cupy):
     def program(comm):
-        reducer, x = by_name("int8", 2), (cupy if comm.rank else np).zeros(256, np.float32)
+        reducer = by_name("int8", 2)
+        x = (cupy if comm.rank else np).zeros(256, np.float32)
         reducer.reduce(x, comm, reducer.init(x))
 
     with pytest.raises(RankMismatch, match="on a GPU"):
@@ -305,7 +311,8 @@ def planned_kernels(sent, layout):
     """Return the kernels of a collective of rank 0, by the schedule that the executor would run."""
     if sent.level == "node" or len(layout.nodes) == 1:
         return 1  # see test_on_one_node_a_collective_is_one_kernel_and_the_host_never_waits
-    rail, call = NodeLayout.of_sizes([1] * len(layout.nodes)), Call(sent.kind, sent.nbytes)
+    rail = NodeLayout.of_sizes([1] * len(layout.nodes))
+    call = Call(sent.kind, sent.nbytes)
     algorithm = cost_model.choose_for(call, table.WorldShape.of(rail), cost_model.Constants())
     schedule = table.build(rail, 0, call, algorithm, gpu.DEVICE_PACING, opens=False)
     return sum(isinstance(action, Fold | gpu_plan.Copies) for action in gpu_plan.plan(schedule.steps, is_staged=False))
@@ -325,7 +332,8 @@ def test_an_int8_bucket_takes_at_most_12_kernels_on_many_ranks(cupy, sizes):
 
 def python_calls(name, sizes, x):
     """Return how many functions a bucket's second reduction calls."""
-    comm, events = Idle(0, sum(sizes), NodeLayout.of_sizes(sizes)), Counter()
+    comm = Idle(0, sum(sizes), NodeLayout.of_sizes(sizes))
+    events = Counter()
     bucket = bucket_of(name, comm.size, x)
     bucket.reduce(x, comm)
     profile = sys.getprofile()

@@ -27,7 +27,8 @@ def test_pytorch(dtype, tolerance):
     whole(x).square().mean().backward()
 
     def program(comm):
-        model, rows = models[comm.rank], x[SHARES[comm.rank]]
+        model = models[comm.rank]
+        rows = x[SHARES[comm.rank]]
         reducer = GradientReducer(comm)
         for _ in range(2):
             model.zero_grad()

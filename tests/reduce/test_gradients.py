@@ -313,7 +313,8 @@ def test_recovery_returns_to_what_the_survivors_remember():
 
 def test_state_dict():
     def program(comm):
-        reducer, other = GradientReducer(comm, "int8"), GradientReducer(comm, "int8")
+        reducer = GradientReducer(comm, "int8")
+        other = GradientReducer(comm, "int8")
         reducer.mean(model(comm.rank, 0))
         state = pickle.loads(pickle.dumps(reducer.state_dict()))
         other.load_state_dict(state)

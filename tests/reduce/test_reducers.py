@@ -88,13 +88,17 @@ def test_nothing_is_lost_and_all_ranks_have_the_same_bytes(name, size):
 
 @pytest.mark.parametrize("name, size", [(name, size) for name in EVERYWHERE for size in ((1, 3) if name in REDUCERS else (3,))])
 def test_over_time_delivered_means_plus_residuals_are_the_true_means(name, size):
-    reducer, n, steps = error_feedback(EVERYWHERE[name]), 1000, 12
+    reducer = error_feedback(EVERYWHERE[name])
+    n = 1000
+    steps = 12
 
     def program(comm):
-        state, delivered = reducer.init(np.zeros(n, np.float32)), np.zeros(n)
+        state = reducer.init(np.zeros(n, np.float32))
+        delivered = np.zeros(n)
         for step in range(steps):
             done = reducer.reduce(data(comm.rank, n, step), comm, state)
-            delivered, state = delivered + done.mean, done.state
+            delivered = delivered + done.mean
+            state = done.state
         return delivered, total_residual(state, comm)
 
     results = threads.run(size, program)
@@ -112,7 +116,8 @@ MORE = {"power_sgd": PLACED, "power_sgd on a device": device.across(PLACED)}
 @pytest.mark.parametrize("name", [*EVERYWHERE, *MORE])
 def test_a_residual_is_delivered_or_kept_exactly_once(name, size):
     """Also a memory that another reducer left behind, as at a resume with another --compress: full of values everywhere."""
-    inner, n = (EVERYWHERE | MORE)[name], 1000
+    inner = (EVERYWHERE | MORE)[name]
+    n = 1000
     reducer = error_feedback(inner)
 
     def program(comm):
@@ -156,12 +161,14 @@ def test_feedback_delivers_small_values_later():
     reducer = error_feedback(by_gather(top_k.top_k(0.01)))
 
     def program(comm):
-        state, delivered = reducer.init(np.zeros(100, np.float32)), np.zeros(100)
+        state = reducer.init(np.zeros(100, np.float32))
+        delivered = np.zeros(100)
         for _ in range(300):
             x = np.full(100, 0.1, np.float32)
             x[0] = 1
             done = reducer.reduce(x, comm, state)
-            delivered, state = delivered + done.mean, done.state
+            delivered = delivered + done.mean
+            state = done.state
         return delivered
 
     delivered = threads.run(2, program)[0]
@@ -217,7 +224,8 @@ class Travelling(SilentRank):
 
 @pytest.mark.parametrize("way", [by_gather, by_scatter])
 def test_buffers_in_flight_are_not_written(way):
-    reducer, x = way(quantize.int8()), data(0, 9 * PIECE + 7)
+    reducer = way(quantize.int8())
+    x = data(0, 9 * PIECE + 7)
     expected = reducer.reduce(x.copy(), InTurn(1, 3), reducer.init(x)).mean
     assert (reducer.reduce(x.copy(), Travelling(1, 3), reducer.init(x)).mean == expected).all()
 
@@ -268,7 +276,8 @@ def test_sent_bytes_match_the_documented_cost():
 @pytest.mark.parametrize("size", [1, 2, 5, 31, 32])
 def test_sums_of_integers_are_those_of_the_levels_whoever_adds_them(size):
     """The mean is exact in the levels: the same in f64, and within half a level of the truth."""
-    reducer, n = integer_sum(), 1000
+    reducer = integer_sum()
+    n = 1000
 
     def program(comm):
         done = reducer.reduce(data(comm.rank, n), comm, None)
@@ -318,7 +327,8 @@ PLACES = [(0, (20, 30)), (600, (7,)), (620, (40, 8)), (940, (3, 3))]
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_power_sgd_loses_nothing_and_is_exact_for_matrices_of_its_rank(size):
     """The mean of matrices of rank 1 has at most rank `size`; vectors and small matrices travel as they are."""
-    reducer, n = power_sgd(3, PLACES), 960
+    reducer = power_sgd(3, PLACES)
+    n = 960
 
     def share(rank):
         rng = np.random.default_rng(rank)
@@ -344,14 +354,16 @@ def test_power_sgd_with_feedback_delivers_all_in_the_end_and_knows_zero_and_nan(
     reducer = error_feedback(power_sgd(1, [(0, (20, 30))]))
 
     def program(comm):
-        state, delivered = reducer.init(np.zeros(600, np.float32)), np.zeros(600)
+        state = reducer.init(np.zeros(600, np.float32))
+        delivered = np.zeros(600)
         zero = reducer.reduce(np.zeros(600, np.float32), comm, state)
         assert not zero.mean.any()
         state = zero.state
         x = np.random.default_rng(comm.rank).normal(size=600).astype(np.float32)
         for _ in range(400):
             done = reducer.reduce(x.copy(), comm, state)
-            delivered, state = delivered + done.mean, done.state
+            delivered = delivered + done.mean
+            state = done.state
         spoilt = x.copy()
         spoilt[3] = np.nan
         return delivered / 400, x, reducer.reduce(spoilt, comm, state).mean

@@ -20,7 +20,8 @@ def reduced(name, rounds):
 
     def program(comm):
         reducer = robust.by_name(name)
-        state, means = reducer.init(rounds[0, 0]), []
+        state = reducer.init(rounds[0, 0])
+        means = []
         for vectors in rounds:
             mean, _, state = reducer.reduce(vectors[comm.rank].copy(), comm, state)
             means.append(mean)
@@ -37,7 +38,8 @@ def drawn(ranks, n, dtype):
 
 
 def by_definition(name, rounds):
-    (base, _, argument), center = name.partition(":"), 0
+    (base, _, argument) = name.partition(":")
+    center = 0
     for vectors in rounds.astype(np.float64):
         if base in ("median", "trimmed"):
             yield np.median(vectors, axis=0) if base == "median" else np.sort(vectors, axis=0)[1:-1].mean(0)
@@ -103,7 +105,8 @@ def _byzfl():
 @pytest.mark.parametrize("name", [*NAMES, "trimmed:2"])
 @pytest.mark.parametrize("ranks, dtype, tolerance", [(10, np.float32, 1e-6), (7, np.float64, 1e-12)])
 def test_a_rule_equals_byzfl(name, ranks, dtype, tolerance):
-    rounds, rule = drawn(ranks, 1003, dtype), bench.their_rule(name)
+    rounds = drawn(ranks, 1003, dtype)
+    rule = bench.their_rule(name)
     np.testing.assert_allclose(reduced(name, rounds), [rule(vectors) for vectors in rounds], rtol=0, atol=tolerance)
 
 

@@ -89,7 +89,8 @@ def test_a_damaged_payload_names_its_ends_and_two_name_their_common_rank(monkeyp
         return x
 
     def program(comm):
-        reducer, x = by_name(codec, 4, places=[(0, (64, 64))]), np.arange(4096, dtype=np.float32) + comm.rank
+        reducer = by_name(codec, 4, places=[(0, (64, 64))])
+        x = np.arange(4096, dtype=np.float32) + comm.rank
         reducer.reduce(x, verify.Verified(comm), reducer.init(x))
 
     monkeypatch.setattr(Communicator, "allgather", damaging)

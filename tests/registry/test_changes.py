@@ -37,7 +37,8 @@ def stages(registry, name="ash"):
 
 
 def test_many_writers_that_are_killed_change_a_registry_as_if_one_after_another(tmp_path, monkeypatch):
-    folder, notes = tmp_path / "models", tmp_path / "notes"
+    folder = tmp_path / "models"
+    notes = tmp_path / "notes"
     notes.mkdir()
     paths = [checkpoint(tmp_path / f"run{seed}", seed) for seed in range(3)]
     registry = Registry(folder)
@@ -113,7 +114,8 @@ def test_collecting_keeps_the_newest_archived_versions_also_where_there_are_fewe
 
 
 def test_collecting_leaves_foreign_files(registry):
-    theirs, left = registry.folder / "versions/notes", registry.folder / "versions" / history.unique_name()
+    theirs = registry.folder / "versions/notes"
+    left = registry.folder / "versions" / history.unique_name()
     theirs.mkdir()
     left.mkdir()
     changes.collect(registry, in_use_s=0)

@@ -58,7 +58,8 @@ def test_versions_are_listed_with_their_figures_and_found_by_name(tmp_path, comm
     ]
     command("promote", "elm/1", "staging")
     for reference, run in (("elm", 2), ("elm/1", 0), ("elm@staging", 0), ("elm@candidate", 2), ("ash", 1)):
-        actual, original = hpcai.load(command("path", reference)).parameters, hpcai.load(paths[run]).parameters
+        actual = hpcai.load(command("path", reference)).parameters
+        original = hpcai.load(paths[run]).parameters
         assert all((actual[name] == original[name]).all() for name in original), reference
     page = command("show", "elm/1")
     for phrase in ("# elm/1", "| stage | staging |", "| signed by | nobody |", "| test accuracy | 0.98765 |", "evaluation"):
@@ -151,7 +152,8 @@ def test_the_second_writer_sees_the_entry_of_the_first(tmp_path, monkeypatch):
     for _ in range(2):
         changes.register(registry, "ash", checkpoint(tmp_path / "run"))
     changes.require(registry, "production", [])
-    link, others = os.link, [lambda: changes.promote(Registry(tmp_path / "models"), "ash/2", "production")]
+    link = os.link
+    others = [lambda: changes.promote(Registry(tmp_path / "models"), "ash/2", "production")]
 
     def late(*arguments):
         if others:

@@ -94,7 +94,8 @@ def test_no_action_is_left_out():
 def test_each_role_with_each_command(user, site, capsys):
     for action, command in COMMANDS:
         shutil.copytree("models", folder := site / command.replace("/", " ").replace(".", " "))
-        before, allowed = len(entries(folder)), action in MAY[user].split()
+        before = len(entries(folder))
+        allowed = action in MAY[user].split()
         code = main(["--folder", str(folder), *command.split(), *["--identity", f"{user}.token"] * bool(user)])
         out, err = capsys.readouterr()
         assert (code, bool(out), err.count("\n")) == ((0, True, 0) if allowed else (77, False, 1)), (command, err)
@@ -253,7 +254,9 @@ def damaged(raws, kind, rng):
 def test_1000_edits_cuts_and_reorderings_of_the_log_are_found(site):
     for user in ("viewer", "stranger", "trainer", "publisher"):
         main(["--folder", "models", "--identity", f"{user}.token", "rollback", "ash"])
-    log, head, rng = site / "models" / "log", verifying.head(Registry("models")), random.Random(0)
+    log = site / "models" / "log"
+    head = verifying.head(Registry("models"))
+    rng = random.Random(0)
     raws = [path.read_bytes() for path in sorted(log.iterdir())]
     kinds = ["a bit is flipped", "a field is edited", "an entry is shortened", "an entry is deleted", "the end is cut"]
     present = whole = dict(enumerate(raws, 1))

@@ -45,11 +45,13 @@ def test_ranks_divide_the_check_and_all_read_checked_bytes(signed, ranks):
 
 def test_each_changed_byte_is_noticed(signed):
     registry, folder, public = signed
-    draw, files = random.Random(0), sorted(folder.iterdir())
+    draw = random.Random(0)
+    files = sorted(folder.iterdir())
     for i in range(int(os.environ.get("HPCAI_TORTURE", 100))):
         file = files[i % len(files)]
         raw = file.read_bytes()
-        at, bit = draw.randrange(len(raw)), 1 << draw.randrange(8)
+        at = draw.randrange(len(raw))
+        bit = 1 << draw.randrange(8)
         file.write_bytes(raw[:at] + bytes([raw[at] ^ bit]) + raw[at + 1 :])
         with pytest.raises(CheckpointError, match=r"not what was registered"):
             verified(registry, "ash", public if i % 2 else None)

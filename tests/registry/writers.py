@@ -35,11 +35,14 @@ class Call(NamedTuple):
 
 def work(folder, who, count, seed, checkpoints, notes):
     """Make `count` random calls, and note each."""
-    draw, registry = random.Random(seed), Registry(folder)
+    draw = random.Random(seed)
+    registry = Registry(folder)
     with notes.open("a", buffering=1) as file:
         for i in range(count):
             action = draw.choices(("register", "promote", "rollback", "find", "collect"), (3, 4, 2, 2, 1))[0]
-            name, number, stage = draw.choice(NAMES), draw.randrange(1, 9), draw.choice(STAGES)
+            name = draw.choice(NAMES)
+            number = draw.randrange(1, 9)
+            stage = draw.choice(STAGES)
             author = os.environ["LOGNAME"] = f"{who}-{i}"
             operation = {"promote": (action, name, number, stage)}.get(action, (action, name))
             print(json.dumps([author, operation, time.monotonic()]), file=file)
@@ -67,7 +70,9 @@ def run(folder, writers, count, kills, pause_s, seed, checkpoints, notes):
 
     Each makes `count` calls, and more if not all kills have come by then.
     """
-    draw, living, numbers = random.Random(seed), {}, iter(range(10**9))
+    draw = random.Random(seed)
+    living = {}
+    numbers = iter(range(10**9))
 
     def start(left):
         number = next(numbers)
@@ -113,7 +118,9 @@ class Judge:
     """The rules of stages for one model."""
 
     def __init__(self):
-        self.count, self.stage, self.before = 0, {}, []
+        self.count = 0
+        self.stage = {}
+        self.before = []
 
     def now(self, stage):
         """The version in a stage."""
@@ -141,8 +148,11 @@ class Judge:
 def judge(folder, calls):
     """Assert that the history is one order of all calls: it agrees with real time, with the rules, and with all results."""
     entries = [json.loads(path.read_text()) for path in sorted((Path(folder) / "log").glob("*.json"))]
-    by_name, by_author = {call.who: call for call in calls}, {}
-    models, latest, production = defaultdict(Judge), 0.0, {name: [None] for name in NAMES}
+    by_name = {call.who: call for call in calls}
+    by_author = {}
+    models = defaultdict(Judge)
+    latest = 0.0
+    production = {name: [None] for name in NAMES}
     for entry in entries:
         call = by_name[entry["by"].partition("@")[0]]
         assert call.who not in by_author, f"{call} was done twice"
@@ -162,7 +172,8 @@ def judge(folder, calls):
 
 
 def _apply(models, entry, call):
-    action, model = entry["action"], models[entry.get("name")]
+    action = entry["action"]
+    model = models[entry.get("name")]
     result = entry.get("version")
     if action == "register":
         model.count += 1

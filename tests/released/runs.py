@@ -16,7 +16,8 @@ import numpy as np
 
 HERE = Path(__file__).parent / "stored"
 
-STEPS, LATER = 2, 4
+STEPS = 2
+LATER = 4
 CSV = "--data csv:data/t.csv --model mlp --hidden 4 --batch 16"
 GPT = "--data text:data/text.txt --model gpt --width 4 --heads 2 --context 4 --batch 8 --optimizer sgd --lr 0.1"
 DIGITS = "--model softmax --batch 64"
@@ -61,7 +62,9 @@ def data(folder: Path) -> None:
     """Write the data of all runs. They follow from integers, so that every version of numpy makes the same."""
     (folder / "data").mkdir()
     i = np.arange(60)
-    a, b, c = (i * 37 % 101, i * i * 13 % 97 - 40, i * 7 % 11)
+    a = i * 37 % 101
+    b = i * i * 13 % 97 - 40
+    c = i * 7 % 11
     rows = zip(a.tolist(), b.tolist(), c.tolist(), (a > b + 50).astype(int).tolist(), (2 * a - b).tolist(), strict=True)
     lines = [f"{a},{b / 8},{c},{y},{z / 4}" for a, b, c, y, z in rows]
     (folder / "data/t.csv").write_text("\n".join(["a,b,c,y,z", *lines]) + "\n")

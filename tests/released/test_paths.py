@@ -76,7 +76,8 @@ def test_an_old_path_sets_attributes_and_unpickles(monkeypatch):
     from hpcai.core import arena
 
     assert pickle.loads(b"chpcai.arena\nlayout\n.") is arena.layout
-    old, layout = importlib.import_module("hpcai.arena"), arena.layout
+    old = importlib.import_module("hpcai.arena")
+    layout = arena.layout
     with monkeypatch.context() as patch:
         patch.setattr(old, "layout", print)
         assert arena.layout is print

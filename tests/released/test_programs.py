@@ -48,10 +48,12 @@ def test_every_name_is_there_and_takes_the_same_arguments():
         one = importlib.import_module(module)
         for part in name.split("."):
             one = getattr(one, part)
-        by_place, by_name = arguments, []
+        by_place = arguments
+        by_name = []
         if "*" in arguments:
             at = arguments.index("*")
-            by_place, by_name = arguments[:at], arguments[at + 1 :]
+            by_place = arguments[:at]
+            by_name = arguments[at + 1 :]
         if not callable(one) or (isinstance(one, type) and issubclass(one, Exception)):
             continue
         taken = inspect.signature(one)
@@ -80,14 +82,17 @@ def test_a_loop_may_count_steps_from_0_or_1_and_goes_on_from_a_copy(name, first)
 
 def test_arrays_of_a_checkpoint_go_on_where_they_were():
     """Arrays alone do not tell how steps were counted: from 0, unless the program says it."""
-    adam, params = optimizers.adam(), np.ones(3)
+    adam = optimizers.adam()
+    params = np.ones(3)
     for first in (0, 1):
         runs = []
         for stops in (False, True):
-            there, state = params.copy(), adam.init(params)
+            there = params.copy()
+            state = adam.init(params)
             for step in range(6):
                 if stops and step in (1, 3):
-                    saved, state = dict(state), adam.init(params)
+                    saved = dict(state)
+                    state = adam.init(params)
                     for key, array in saved.items():
                         state[key][...] = array
                     state.first_step = first or None
@@ -141,12 +146,15 @@ def test_a_label_that_is_no_class_is_refused_in_any_form():
 def test_samples_and_gradients_have_any_precision(samples, parameters):
     model = models.mlp((4,), 3, losses.softmax_cross_entropy(), (8,))
     flat = models.initialise(model, 0, parameters)
-    params, caches, grads = models.per_layer(model, flat), models.caches(model), np.zeros_like(flat)
+    params = models.per_layer(model, flat)
+    caches = models.caches(model)
+    grads = np.zeros_like(flat)
     y = models.forward(model, params, caches, np.ones((5, 4), samples))
     dx = models.backward(model, params, models.per_layer(model, grads), caches, np.ones_like(y), onward=True)
     np.testing.assert_allclose(dx[0], [0.322, 0.2001, 0.2043, -0.2352], atol=1e-4)
     for gradient in (grads.astype(samples), np.repeat(grads, 2)[::2]):
-        expected, found = flat.copy(), flat.copy()
+        expected = flat.copy()
+        found = flat.copy()
         for there, given in ((expected, grads), (found, gradient)):
             adam = optimizers.adam()
             adam.update(there, given, adam.init(flat), 0, 0.1, 1.0)
@@ -173,7 +181,8 @@ def on_a_thread(call, *arguments):
 def ring(comm):
     """All ranks send first, short messages and long ones, and change the array at once."""
     for n in (1, 300_000):
-        out, came = np.full(n, float(comm.rank)), np.empty(n)
+        out = np.full(n, float(comm.rank))
+        came = np.empty(n)
         message = comm.send(out, (comm.rank + 1) % comm.size)
         out[:] = -1
         comm.receive(came, (comm.rank - 1) % comm.size).wait()

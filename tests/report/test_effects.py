@@ -196,7 +196,8 @@ def values_in(picture, curve):
 
 @pytest.mark.parametrize("y", [(3.0, 2.5, 2.75, 2.0), (2000.0, 35.0, 1.5, 7.0)], ids=["linear", "logarithmic"])
 def test_curves_lie_where_the_axes_say(y):
-    x, other = np.array([10.0, 20.0, 30.0, 40.0]), np.array(y)[::-1]
+    x = np.array([10.0, 20.0, 30.0, 40.0])
+    other = np.array(y)[::-1]
     picture = chart.chart("Loss", [chart.Series("one", x, np.array(y)), chart.Series("two", x, other)])
     assert re.findall(r'<i class="(c\d)"></i>(\w+)', picture) == [("c0", "one"), ("c1", "two")]
     for curve, expected in enumerate((np.array(y), other)):
@@ -206,7 +207,8 @@ def test_curves_lie_where_the_axes_say(y):
 
 
 def test_of_many_steps_parts_have_their_mean_and_range():
-    x, y = np.arange(1000.0), np.where(np.arange(1000) % 10 == 3, 11.0, 1.0)
+    x = np.arange(1000.0)
+    y = np.where(np.arange(1000) % 10 == 3, 11.0, 1.0)
     y[:10] = math.nan
     at, mean, low, high = chart.downsample(x, y, 100)
     assert at.tolist() == x[::10].tolist()
@@ -240,7 +242,8 @@ def test_each_chart_shows_the_figure_of_its_title(tmp_path, monkeypatch):
         page.page(runs)
         return shown
 
-    a, b = run("a", 1), run("b", 2)
+    a = run("a", 1)
+    b = run("b", 2)
     assert charts(a, b) == {
         "Loss": {"a": {1: 5, 2: 4}, "b": {1: 10, 2: 8}},
         "Test accuracy": {"a": {2: 0.25}, "b": {2: 0.5}},

@@ -35,7 +35,8 @@ class Page(HTMLParser):
 
     def __init__(self, text):
         super().__init__()
-        self.open, self.wrong = [], []
+        self.open = []
+        self.wrong = []
         self.feed(text)
 
     def handle_starttag(self, tag, attributes):
@@ -91,7 +92,8 @@ def test_a_sweep_is_a_table_with_the_best_run_first(runs, capsys):
 
 def test_figures_are_those_of_the_run(runs):
     folder = runs / "lr=0.1"
-    run, summary = reading.read(folder), json.loads((folder / "summary.json").read_text())
+    run = reading.read(folder)
+    summary = json.loads((folder / "summary.json").read_text())
     results = figures.result(run)
     assert results["test_loss"] == summary["test_loss"]
     assert results["samples_per_s"] == pytest.approx(summary["samples_per_s"])

@@ -53,23 +53,31 @@ def test_processes_give_the_result_of_one_rank(comm, algorithm):
 @pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1"])
 def test_the_gradient_is_that_of_the_loss(name):
     """Against central differences of the loss, written out in f64 for linear networks."""
-    environments, rng, n = envs(name), np.random.default_rng(0), 50
+    environments = envs(name)
+    rng = np.random.default_rng(0)
+    n = 50
     agent = rl.Agent(environments.single_observation_space, environments.single_action_space, (), (), 0)
     arrays = {key: view for key, view in agent.parameters.items() if not key.startswith(("observations", "returns"))}
     for view in arrays.values():
         view[...] = rng.normal(0, 0.3, view.shape)
     discrete = "log_std" not in arrays
-    x, actions = rng.normal(size=(n, agent.width)), rng.integers(2, size=(n, 1)) if discrete else rng.normal(size=(n, 1))
-    old, advantages, returns = rng.normal(-0.7, 0.3, n), rng.normal(size=n), rng.normal(size=n)
+    x = rng.normal(size=(n, agent.width))
+    actions = rng.integers(2, size=(n, 1)) if discrete else rng.normal(size=(n, 1))
+    old = rng.normal(-0.7, 0.3, n)
+    advantages = rng.normal(size=n)
+    returns = rng.normal(size=n)
 
     def loss(p):
         y = x @ p["policy.linear1.weight"] + p["policy.linear1.bias"]
         if discrete:
             logs = y - np.log(np.exp(y).sum(1, keepdims=True))
-            chosen, entropy = logs[np.arange(n), actions[:, 0]], -(np.exp(logs) * logs).sum(1)
+            chosen = logs[np.arange(n), actions[:, 0]]
+            entropy = -(np.exp(logs) * logs).sum(1)
         else:
-            chosen, entropy = (-(((actions - y) / np.exp(p["log_std"])) ** 2) / 2 - p["log_std"])[:, 0], p["log_std"]
-        ratio, values = np.exp(chosen - old), (x @ p["value.linear1.weight"] + p["value.linear1.bias"])[:, 0]
+            chosen = (-(((actions - y) / np.exp(p["log_std"])) ** 2) / 2 - p["log_std"])[:, 0]
+            entropy = p["log_std"]
+        ratio = np.exp(chosen - old)
+        values = (x @ p["value.linear1.weight"] + p["value.linear1.bias"])[:, 0]
         assert 5 < (abs(ratio - 1) > 0.2).sum() < n - 5
         surrogate = np.minimum(ratio * advantages, ratio.clip(0.8, 1.2) * advantages)
         return np.mean(-surrogate - 0.1 * entropy + (values - returns) ** 2 / 2)
@@ -87,18 +95,22 @@ def test_the_gradient_is_that_of_the_loss(name):
 
 
 def test_acting_and_training_compute_the_same_outputs():
-    network, x = networks.network("value", (8, 5), (3,), 1, 0), np.random.default_rng(0).standard_normal((9, 3), np.float32)
+    network = networks.network("value", (8, 5), (3,), 1, 0)
+    x = np.random.default_rng(0).standard_normal((9, 3), np.float32)
     acting, training = (network.bind(network.initial, grads)[0](x) for grads in (None, np.zeros_like(network.initial)))
     np.testing.assert_allclose(acting, training, atol=1e-6)
 
 
 def mean_return(name, agent):
-    env, total = gymnasium.make(name), 0.0
+    env = gymnasium.make(name)
+    total = 0.0
     for seed in range(10):
-        observation, done = env.reset(seed=seed)[0], False
+        observation = env.reset(seed=seed)[0]
+        done = False
         while not done:
             observation, reward, *ends, _ = env.step(agent.act(observation))
-            total, done = total + reward, any(ends)
+            total = total + reward
+            done = any(ends)
     return total / 10
 
 
@@ -123,7 +135,8 @@ def test_a_module_trains_as_the_same_layers_do(algorithm, tmp_path):
     def modules():
         """Return modules with the initial values of hpcai's default networks."""
         for role in ("policy", "value")[: 1 + (algorithm == "ppo")]:
-            first, last = torch.nn.Linear(3, 8), torch.nn.Linear(8, 1)
+            first = torch.nn.Linear(3, 8)
+            last = torch.nn.Linear(8, 1)
             for layer, name in ((first, "linear1"), (last, "linear2")):
                 layer.weight.data = torch.tensor(initial[f"{role}.{name}.weight"].T)
                 layer.bias.data = torch.tensor(initial[f"{role}.{name}.bias"])
@@ -150,7 +163,8 @@ def test_evolution_resumes_to_the_same_bits_on_other_ranks(tmp_path):
 def test_ppo_resumes_with_all_its_state(tmp_path, monkeypatch):
     """An uninterrupted run gives the same bits if it too begins new episodes after two iterations."""
     train("ppo", 2, iterations=2, run_dir=tmp_path)
-    resumed, iterations = train("ppo", 3, iterations=4, run_dir=tmp_path, resume="auto"), policy_gradient._iterations
+    resumed = train("ppo", 3, iterations=4, run_dir=tmp_path, resume="auto")
+    iterations = policy_gradient._iterations
 
     def restarting(*arguments):
         while True:
@@ -164,8 +178,10 @@ def test_ppo_resumes_with_all_its_state(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("algorithm", ["ppo", "evolution"])
 def test_a_checkpoint_acts_as_its_agent(algorithm, tmp_path):
-    agent, env = train(algorithm, policy=(7, 5), run_dir=tmp_path), gymnasium.make("Pendulum-v1")
-    loaded, observations = rl.load(tmp_path, env), envs().reset(seed=0)[0]
+    agent = train(algorithm, policy=(7, 5), run_dir=tmp_path)
+    env = gymnasium.make("Pendulum-v1")
+    loaded = rl.load(tmp_path, env)
+    observations = envs().reset(seed=0)[0]
     assert same(loaded, agent)
     assert loaded.act(observations) in envs().action_space
     assert loaded.act(observations[0]) in env.action_space

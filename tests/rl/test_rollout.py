@@ -14,11 +14,14 @@ from hpcai.rl.rollout import CONTINUED, DROPPED, TERMINATED, TRUNCATED
 class Counting(gymnasium.Env):
     """Observes its step, which is also the reward. Episodes have 3 steps, and are terminated, truncated and dropped in turn."""
 
-    observation_space, action_space = gymnasium.spaces.Box(0, 3, (1,)), gymnasium.spaces.Discrete(2)
-    episode, scale = -1, 1
+    observation_space = gymnasium.spaces.Box(0, 3, (1,))
+    action_space = gymnasium.spaces.Discrete(2)
+    episode = -1
+    scale = 1
 
     def reset(self, *, seed=None, options=None):
-        self.episode, self.time = self.episode + 1, 0
+        self.episode = self.episode + 1
+        self.time = 0
         return np.float32([0]), {}
 
     def step(self, action):
@@ -56,8 +59,11 @@ def test_a_reward_that_is_not_finite_is_named():
 
 
 def test_advantages_are_sums_within_an_episode():
-    rng, gamma, decay = np.random.default_rng(0), 0.9, 0.7
-    rewards, values = rng.normal(size=(3, 40)), rng.normal(size=(3, 41))
+    rng = np.random.default_rng(0)
+    gamma = 0.9
+    decay = 0.7
+    rewards = rng.normal(size=(3, 40))
+    values = rng.normal(size=(3, 41))
     ends = rng.choice([CONTINUED, TRUNCATED, TERMINATED], (3, 40), p=[0.7, 0.15, 0.15])
     expected = np.zeros((3, 40))
     for env, first in np.ndindex(3, 40):

@@ -19,7 +19,8 @@ from hpcai.errors import Preempted
 
 example, compress, disturbance, at = sys.argv[1:]
 names = {"__name__": "__main__"}
-steps, commit = hpcai.Run.steps, LocalStore.commit
+steps = hpcai.Run.steps
+commit = LocalStore.commit
 
 
 def parameters():

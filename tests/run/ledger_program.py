@@ -59,7 +59,9 @@ def main(folder, total, *strikes):
                 file.write(f"{first_rank}:{where}:{step}\n")
             os.kill(os.getpid(), signal.SIGKILL)
 
-    write, commit, recover = ShardImage.write, LocalStore.commit, TrackedState.recover
+    write = ShardImage.write
+    commit = LocalStore.commit
+    recover = TrackedState.recover
     ShardImage.write = lambda image, store, name: strike("write", naming.step_of(name)) or write(image, store, name)
     LocalStore.commit = lambda store, name, *more: strike("commit", naming.step_of(name)) or commit(store, name, *more)
     TrackedState.recover = lambda *arguments: strike("recovery", 0) or recover(*arguments)

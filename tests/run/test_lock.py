@@ -160,7 +160,10 @@ def test_a_lock_file_that_was_deleted_is_locked_anew(tmp_path, holder):
 
 def test_a_lock_file_that_is_deleted_just_before_it_is_locked_counts_for_nothing(tmp_path, monkeypatch):
     """And another run's that lies there by then stays: who deleted it would let a third run in."""
-    real, times, others, before = lock.fcntl.lockf, [], [], set(lock._held)
+    real = lock.fcntl.lockf
+    times = []
+    others = []
+    before = set(lock._held)
 
     def lockf(handle, how):
         times.append(handle)

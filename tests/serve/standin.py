@@ -22,7 +22,9 @@ from hpcai.serve import server, settings
 from hpcai.serve.loop import ServedModel
 from hpcai.serve.texts import LanguageModel
 
-CONTEXT, SLOTS, STEP_S = 4096, 16, 0.002
+CONTEXT = 4096
+SLOTS = 16
+STEP_S = 0.002
 LOST = "a rank is lost"
 """The prompt with which the engine finds that."""
 
@@ -55,7 +57,8 @@ class Engine:
     """Takes SLOTS requests at once, and a moment for each step, in which all ranks of the mesh have to meet."""
 
     def __init__(self, mesh):
-        self.mesh, self.requests = mesh, {}
+        self.mesh = mesh
+        self.requests = {}
         self.met = np.zeros(1, np.int64)
 
     @property

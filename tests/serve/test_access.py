@@ -22,7 +22,8 @@ from tests.registry.test_policy import MAY, as_user, entries, write_policy
 from tests.registry.test_serving import ROW
 from tests.serve.served import ask_to_end, ended, serving
 
-original, site = test_policy.original, test_policy.site
+original = test_policy.original
+site = test_policy.site
 
 REQUESTS = [
     ("read", "GET", "/v1/models"),
@@ -94,7 +95,8 @@ def test_a_server_follows_its_policy_and_denies_all_while_it_cannot_record(sourc
     monkeypatch.setattr(access, "POLICY_S", 0.01)
     monkeypatch.setattr(access, "AUDIT_S", 0.02)
     where = {"registry": "models", "identity": "operator.token"} if source == "registry" else {"policy": "policy.json"}
-    clients, viewer = access.of_settings(Settings(audit="audit", **where)), token(site, "viewer")
+    clients = access.of_settings(Settings(audit="audit", **where))
+    viewer = token(site, "viewer")
     answers = Counter()
 
     def answers_with(code):

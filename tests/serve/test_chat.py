@@ -20,7 +20,8 @@ loading = pytest.importorskip("hpcai.serve.loading", exc_type=ImportError)
 pytest.importorskip("jinja2")
 pytestmark = [needs_mpirun, pytest.mark.slow]
 
-HI, KEY = [{"role": "user", "content": "hi"}], {"Authorization": "Bearer secret"}
+HI = [{"role": "user", "content": "hi"}]
+KEY = {"Authorization": "Bearer secret"}
 PATH = "/v1/chat/completions"
 
 
@@ -129,7 +130,8 @@ def test_openais_client_gets_the_same_answers_whole_and_streamed(server):
         for first, second in zip(whole.choices, streamed.choices, strict=True):
             assert (second.message.role, second.message.content) == ("assistant", first.message.content)
             assert [entry.logprob for entry in second.logprobs.content] == [entry.logprob for entry in first.logprobs.content]
-        entries, expected = whole.choices[0].logprobs.content, continued(server, logprobs=0)
+        entries = whole.choices[0].logprobs.content
+        expected = continued(server, logprobs=0)
         assert [entry.logprob for entry in entries] == expected["logprobs"]["token_logprobs"]
         assert all(len(entry.top_logprobs) == 3 and entry.top_logprobs[0].logprob >= entry.logprob for entry in entries)
         stop = expected["text"][4:6]

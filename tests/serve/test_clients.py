@@ -34,9 +34,11 @@ chat, completions, listener, loading, loop, parsing, tensors, texts, web = (
 pytest.importorskip("jinja2")
 pytest.importorskip("tokenizers")
 
-NAME, KEY = "forest/elm-1.5", {"Authorization": "Bearer secret"}
+NAME = "forest/elm-1.5"
+KEY = {"Authorization": "Bearer secret"}
 HI = [{"role": "user", "content": "hi"}]
-CHAT, COMPLETE = "/v1/chat/completions", "/v1/completions"
+CHAT = "/v1/chat/completions"
+COMPLETE = "/v1/completions"
 WAIT_S = 60
 
 
@@ -224,8 +226,10 @@ def test_a_name_may_have_an_owner():
 
 @pytest.mark.parametrize("path", [CHAT, COMPLETE])
 def test_a_long_prompt_is_refused_by_its_beginning_while_others_are_answered(server, mailbox, path, monkeypatch):
-    model, lengths = mailbox.model, []
-    entered, released = threading.Event(), threading.Event()
+    model = mailbox.model
+    lengths = []
+    entered = threading.Event()
+    released = threading.Event()
 
     def encode(text):
         lengths.append(len(text))
@@ -287,7 +291,8 @@ def test_a_body_of_many_values_is_read_as_a_small_one(data, monkeypatch):
 
 def test_the_parser_of_many_values_returns_to_python_for_each_number(server, monkeypatch):
     fields = {"messages": [{"role": "user", "content": [{"type": "text", "text": "hi"}]}], "stream_options": {}, "top_p": 0.5}
-    expected, numbers = ask(server, CHAT, **fields)[1]["choices"], []
+    expected = ask(server, CHAT, **fields)[1]["choices"]
+    numbers = []
     monkeypatch.setattr(parsing, "MANY_VALUES", 0)
     monkeypatch.setattr(parsing, "_integer", lambda text: numbers.append(text) or int(text))
     assert ask(server, CHAT, **fields)[1]["choices"] == expected

@@ -76,7 +76,8 @@ def test_the_seed_decides_and_a_text_ends_before_the_first_stop(ready, capsys, m
     options = {"most": 20, "temperature": 1.0}
     texts = [written(ready, seed=seed, **options) for seed in (1, 1, 2)]
     assert texts[0] == texts[1] != texts[2]
-    first, later = texts[0][5:7], texts[0][9:11]
+    first = texts[0][5:7]
+    later = texts[0][9:11]
     end = min(texts[0].index(first), texts[0].index(later))
     assert written(ready, seed=1, stop=[later, first], **options) == texts[0][:end]
     monkeypatch.setattr(generate, "run_command", lambda program, work: work())

@@ -49,14 +49,14 @@ def test_tritons_package_talks_to_it(server, name):
     for binary in (False, True):
         if name == "rows":
             x = np.arange(27000, dtype=np.float32).reshape(9000, 3)  # more than are computed in a step, or written at a time
-            tensor, expected_output, gives = triton.InferInput("input", [*x.shape], "FP32"), 2 * x, "double"
+            tensor = triton.InferInput("input", [*x.shape], "FP32")
+            expected_output = 2 * x
+            gives = "double"
         else:
             x = np.array(["hello", "Zürich"], object)
-            tensor, expected_output, gives = (
-                triton.InferInput("text_input", [2], "BYTES"),
-                [expected(prompt, 1, 16) for prompt in x],
-                "text_output",
-            )
+            tensor = triton.InferInput("text_input", [2], "BYTES")
+            expected_output = [expected(prompt, 1, 16) for prompt in x]
+            gives = "text_output"
         tensor.set_data_from_numpy(x, binary_data=binary)
         outputs = [triton.InferRequestedOutput(gives, binary_data=binary)]
         parameters = {} if name == "rows" else {"seed": 1}

@@ -74,7 +74,8 @@ def test_a_header_has_to_come_within_its_time_also_after_an_answer(opened, monke
 
 
 def test_the_log_omits_repeats_and_disconnected_clients():
-    seldom, logger = listener.RepeatFilter(), logging.getLogger("tests.seldom")
+    seldom = listener.RepeatFilter()
+    logger = logging.getLogger("tests.seldom")
     logger.addFilter(seldom)
     kept = logging.handlers.BufferingHandler(1000)
     logger.addHandler(kept)
@@ -92,12 +93,14 @@ def test_a_key_with_a_password_is_not_asked_for_at_the_terminal(tmp_path):
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "a")])
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "a")])
     now = datetime.datetime.now(datetime.UTC)
     certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, now, now + datetime.timedelta(1)).sign(
         key, hashes.SHA256()
     )
-    pem, kind = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    pem = serialization.Encoding.PEM
+    kind = serialization.PrivateFormat.PKCS8
     (tmp_path / "cert").write_bytes(certificate.public_bytes(pem))
     (tmp_path / "key").write_bytes(key.private_bytes(pem, kind, serialization.BestAvailableEncryption(b"secret")))
     tls = {"ssl_certfile": str(tmp_path / "cert"), "ssl_keyfile": str(tmp_path / "key"), "ssl_keyfile_password": None}

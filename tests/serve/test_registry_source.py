@@ -15,7 +15,8 @@ from tests.registry.signing.test_bundle import pair
 
 def test_versions_of_another_key_or_of_none_are_not_served(tmp_path):
     (ours, public), (theirs, _) = pair(tmp_path), pair(tmp_path, name="other")
-    registry, alone = Registry(tmp_path / "models"), mesh(threads.alone(), Sizes())
+    registry = Registry(tmp_path / "models")
+    alone = mesh(threads.alone(), Sizes())
     for seed, key in enumerate((ours, theirs, "")):
         changes.register(registry, "ash", checkpoint(tmp_path / f"run{seed}", seed), key)
     _, load = loading.registry_source(Settings(registry=registry.name, public_key=public))

@@ -24,7 +24,9 @@ from tests.serve.served import STANDIN, ask_to_end, ended, serving
 
 http_server = pytest.importorskip("hpcai.serve.server", exc_type=ImportError)
 standin = pytest.importorskip("tests.serve.standin", exc_type=ImportError)
-CONTEXT, LOST, expected = standin.CONTEXT, standin.LOST, standin.expected
+CONTEXT = standin.CONTEXT
+LOST = standin.LOST
+expected = standin.expected
 pytestmark = needs_mpirun
 CLIENTS = int(os.environ.get("HPCAI_TORTURE", 50))
 
@@ -236,7 +238,8 @@ def test_a_stop_sequence_ends_one_text_of_several(server):
 def hang_up_at_random(server, seed, wrong):
     """A client that leaves at a random instant, or stays and checks the answer."""
     rng = random.Random(seed)
-    most, stream = rng.randrange(1, 400), rng.random() < 0.5
+    most = rng.randrange(1, 400)
+    stream = rng.random() < 0.5
     body = {"model": "standin", "prompt": f"client {seed}", "seed": seed, "max_tokens": most, "stream": stream}
     with server.connection() as connection:
         connection.request("POST", "/v1/completions", json.dumps(body))
@@ -348,7 +351,8 @@ def test_a_newer_checkpoint_is_taken_in_without_a_failure(tmp_path):
     folder.mkdir()
     (folder / "1").write_text("1")
     with serving(tmp_path, 2, checkpoint=folder) as server:
-        stop, responses = threading.Event(), []
+        stop = threading.Event()
+        responses = []
 
         def client():
             while not stop.is_set():
@@ -372,7 +376,8 @@ def test_a_newer_checkpoint_is_taken_in_without_a_failure(tmp_path):
 
 def test_a_rejected_checkpoint_is_retried_with_exponential_backoff(monkeypatch):
     """As while another node does not see its files yet."""
-    clock, offered = SimpleNamespace(s=0.0), []
+    clock = SimpleNamespace(s=0.0)
+    offered = []
     mailbox = SimpleNamespace(rejected_path="", offer=lambda path: offered.append((path, clock.s)))
 
     def sleep(seconds):

@@ -21,7 +21,9 @@ LETTERS = st.text("ab", max_size=12)
 @settings(deadline=None, derandomize=True, database=None)
 @given(st.lists(LETTERS, max_size=12), st.lists(LETTERS.filter(bool), max_size=3))
 def test_a_text_ends_before_its_first_stop_sequence_however_it_is_cut(pieces, stops):
-    stopping, text, passed = StopChecker(stops), "".join(pieces), ""
+    stopping = StopChecker(stops)
+    text = "".join(pieces)
+    passed = ""
     for piece in pieces:
         passed += "" if stopping.stopped else stopping.add(piece)
         assert text.startswith(passed)
@@ -48,7 +50,8 @@ def test_scores_that_are_not_finite_give_an_error_instead_of_a_label(output_name
     "path, read", [("/v1/models", lambda response: response["error"]["message"]), ("/v2", lambda response: response["error"])]
 )
 def test_an_internal_error_is_reported_in_the_protocols_format(path, read, monkeypatch):
-    web, sent = importlib.import_module("hpcai.serve.web"), []
+    web = importlib.import_module("hpcai.serve.web")
+    sent = []
 
     def failing(self):
         raise RuntimeError("no room\nfor it")
@@ -116,7 +119,8 @@ def test_a_million_mistakes_cost_no_more_than_one(read, body, words):
 
 
 def test_lists_are_counted_but_not_brackets_in_texts():
-    completions, most = importlib.import_module("hpcai.serve.completions"), errors.MAX_CONTAINERS
+    completions = importlib.import_module("hpcai.serve.completions")
+    most = errors.MAX_CONTAINERS
     text = '\\"[{\\' * most
     assert completions.parse_request(json.dumps({"model": "m", "prompt": [text, "]"]}).encode()).prompt == [text, "]"]
     for read in (lambda raw: completions.parse_request(raw), lambda raw: tensors.parse_request(raw, None)):

@@ -18,7 +18,9 @@ from tests import owned
 from tests.command import wait_for
 from tests.serve.served import ended, serving
 
-ERROR_S, END_S, STALL_S = 1.0, 10.0, 1.0
+ERROR_S = 1.0
+END_S = 10.0
+STALL_S = 1.0
 GROWTH = 1.05
 """Memory of the second half of an overload against the first; what is kept at all is kept by then."""
 
@@ -32,7 +34,8 @@ def seconds(condition):
 
 def kills(folder, count, rng):
     """After a kill: the longest time until a client has an error, and until the job has ended."""
-    errors, ends = [], []
+    errors = []
+    ends = []
     for _ in range(count):
         with serving(folder, 2, "--mesh", "tp=2") as server:
 
@@ -58,7 +61,8 @@ def kills(folder, count, rng):
 
 def freezes(folder, count, rng):
     """The longest time until `ready` tells of a frozen rank, and until it is ready again."""
-    notice_s, again = [], []
+    notice_s = []
+    again = []
     with serving(folder, 3, "--mesh", "tp=3", "--stall-s", STALL_S) as server:
         for _ in range(count):
             wait_for(server.is_ready)
@@ -82,7 +86,10 @@ def resident(server):
 
 def overload(folder, minutes, most=32, times=3):
     """Clients, three for each request that may be open, who ask again and again: latencies of the admitted, and memory."""
-    admitted, refused, memory, end = [], [], [], time.monotonic() + 60 * minutes
+    admitted = []
+    refused = []
+    memory = []
+    end = time.monotonic() + 60 * minutes
     with serving(folder, 2, "--mesh", "tp=2", "--most-requests", most) as server:
 
         def client():
@@ -99,9 +106,12 @@ def overload(folder, minutes, most=32, times=3):
         while any(thread.is_alive() for thread in clients):
             time.sleep(1)
             memory.append(resident(server))
-    half, latencies = len(memory) // 2, sorted(admitted)
-    first, last = max(memory[half // 2 : half]), max(memory[half:])
-    middle, late = latencies[len(latencies) // 2], latencies[int(0.99 * len(latencies))]
+    half = len(memory) // 2
+    latencies = sorted(admitted)
+    first = max(memory[half // 2 : half])
+    last = max(memory[half:])
+    middle = latencies[len(latencies) // 2]
+    late = latencies[int(0.99 * len(latencies))]
     print(
         f"{minutes:g} minutes of {times}x the clients: {len(admitted):,} answers, median {middle:.2f} s, p99 {late:.2f} s; {len(refused):,} "
         f"refused; memory {first:.0f} MiB, then {last:.0f} MiB"
@@ -116,7 +126,8 @@ def main():
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
-    folder, rng = owned.folder("served"), random.Random(options.seed)
+    folder = owned.folder("served")
+    rng = random.Random(options.seed)
     fine = [
         not options.kills or kills(folder, options.kills, rng),
         not options.freezes or freezes(folder, options.freezes, rng),

@@ -21,7 +21,8 @@ def text(folder, length=600):
 def points():
     """Samples in the plane, with three classes that have names."""
     rng = np.random.default_rng(1)
-    x, y = rng.standard_normal((90, 2)), np.array(["ash", "elm", "oak"])[np.arange(90) % 3]
+    x = rng.standard_normal((90, 2))
+    y = np.array(["ash", "elm", "oak"])[np.arange(90) % 3]
     return from_arrays(x + (np.arange(90) % 3)[:, None], y, name="points")
 
 

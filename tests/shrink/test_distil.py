@@ -18,8 +18,10 @@ from tests.serve.trained import trained
 @pytest.fixture(scope="module")
 def table(tmp_path_factory):
     """A table whose label is not its last column, and the path of a model that learned from it."""
-    folder, rng = tmp_path_factory.mktemp("table"), np.random.default_rng(0)
-    names, x = np.array(["ash", "elm", "oak"])[np.arange(300) % 3], rng.standard_normal((300, 2)) + (np.arange(300) % 3)[:, None]
+    folder = tmp_path_factory.mktemp("table")
+    rng = np.random.default_rng(0)
+    names = np.array(["ash", "elm", "oak"])[np.arange(300) % 3]
+    x = rng.standard_normal((300, 2)) + (np.arange(300) % 3)[:, None]
     rows = [f"{i},{name},{a:.4f},{b:.4f}" for i, (name, (a, b)) in enumerate(zip(names, x, strict=True))]
     (folder / "trees.csv").write_text("\n".join(["number,tree,a,b", *rows]))
     options = {
@@ -40,8 +42,10 @@ def test_a_pruned_model_learns_further_and_its_zeros_stay(tmp_path, table):
     shrunk = run_threads(2, lambda comm: smaller(path, tmp_path / "small", steps, data=data, finetune=20, comm=comm))[0]
     at_once, after = (stage.figures["test_loss"] for stage in shrunk.stages[-2:])
     assert after < at_once
-    once, read = smaller(path, tmp_path / "once", steps[:2], data=data), weights.read
-    before, learned = read(once.path).arrays, read(shrunk.path).arrays
+    once = smaller(path, tmp_path / "once", steps[:2], data=data)
+    read = weights.read
+    before = read(once.path).arrays
+    learned = read(shrunk.path).arrays
     assert all(((array == 0) == (learned[name] == 0)).all() for name, array in before.items() if name.endswith("weight"))
     assert any((array != learned[name]).any() for name, array in before.items())
     assert [entry["relation"] for entry in read(shrunk.path).parents] == ["structured", "prune", "distil", "teacher"]

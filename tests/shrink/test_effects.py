@@ -18,7 +18,8 @@ SIZES = (6, 160, 12, 3)
 @pytest.fixture(scope="module")
 def ready(tmp_path_factory):
     """A run's folder, its arrays, and data of 90 rows for training, some of which are far out: more than one part of 64."""
-    folder, rng = tmp_path_factory.mktemp("ready"), np.random.default_rng(0)
+    folder = tmp_path_factory.mktemp("ready")
+    rng = np.random.default_rng(0)
     arrays = {}
     for i, (rows, columns) in enumerate(itertools.pairwise(SIZES), 1):
         arrays[f"linear{i}.weight"] = (rng.standard_normal((rows, columns)) * i / 10).astype(np.float32)
@@ -27,7 +28,8 @@ def ready(tmp_path_factory):
     encoding = {"label": {"kind": "classes", "values": [0, 1, 2]}}
     inputs = INPUTS | {"shape": [6], "classes": 3}
     weights.write(weights.Weights(arrays, identity, inputs, encoding=encoding), folder / "run")
-    x, y = rng.uniform(-1, 1, (120, 6)).astype(np.float32), rng.integers(0, 3, 120)
+    x = rng.uniform(-1, 1, (120, 6)).astype(np.float32)
+    y = rng.integers(0, 3, 120)
     x[40, 2] = 30.0
     np.savez(folder / "data.npz", x_train=x[:90], y_train=y[:90], x_test=x[90:], y_test=y[90:])
     return str(folder / "run"), arrays, f"npz:{folder / 'data.npz'}", (x, y)
@@ -53,7 +55,8 @@ MATRICES = [f"linear{i}.weight" for i in (1, 2, 3)]
     ids=str,
 )
 def test_the_smallest_weights_are_0_among_those_that_the_options_name(tmp_path, ready, options, groups):
-    after, before = left(ready, tmp_path, {"prune": 0.25}, **options), ready[1]
+    after = left(ready, tmp_path, {"prune": 0.25}, **options)
+    before = ready[1]
     for group in groups:
         sizes = np.sort(np.concatenate([abs(before[name]).ravel() for name in group]))
         bound = sizes[len(sizes) // 4 - 1]
@@ -70,7 +73,8 @@ def kept(scores, fraction):
 
 def magnitudes(arrays, i):
     """The sum of squares of all weights of each unit after matrix i: those that make it, and those that read it."""
-    incoming, read = arrays[f"linear{i}.weight"], arrays[f"linear{i + 1}.weight"]
+    incoming = arrays[f"linear{i}.weight"]
+    read = arrays[f"linear{i + 1}.weight"]
     return (incoming.astype(float) ** 2).sum(0) + arrays[f"linear{i}.bias"] ** 2.0 + (read.astype(float) ** 2).sum(1)
 
 
@@ -97,7 +101,8 @@ def without(arrays, first, second):
     ids=str,
 )
 def test_the_least_units_go_from_the_layers_that_the_options_name(tmp_path, ready, fraction, options, sizes):
-    after, before = left(ready, tmp_path, {"structured": fraction}, **options), ready[1]
+    after = left(ready, tmp_path, {"structured": fraction}, **options)
+    before = ready[1]
     units = [np.sort(np.argsort(-magnitudes(before, i))[:size]) for i, size in enumerate(sizes, 1)]
     expected = without(before, *units)
     assert {name: array.shape for name, array in after.items()} == {name: array.shape for name, array in expected.items()}
@@ -117,11 +122,13 @@ def taylor(arrays, x, y):
     """(weight times gradient of the loss, summed over what makes a unit) squared."""
     taken = passed(arrays, x)
     e = np.exp(taken[3] - taken[3].max(1, keepdims=True))
-    dy, scores = e / e.sum(1, keepdims=True) - np.eye(3)[y], []
+    dy = e / e.sum(1, keepdims=True) - np.eye(3)[y]
+    scores = []
     for i in (3, 2, 1):
         if i < 3:
             dy = dy * (taken[i] > 0)
-            weight, bias = arrays[f"linear{i}.weight"], arrays[f"linear{i}.bias"]
+            weight = arrays[f"linear{i}.weight"]
+            bias = arrays[f"linear{i}.bias"]
             scores.append(((weight * (taken[i - 1].T @ dy)).sum(0) + bias * dy.sum(0)) ** 2)
         dy = dy @ arrays[f"linear{i}.weight"].T
     return scores[::-1]
@@ -150,10 +157,12 @@ def test_importance_is_measured_on_all_parts_of_the_samples(tmp_path, ready, mea
     ("form", "options", "group"), [("int8", {}, 160), ("int4", {}, 64), ("int4", {"group": 32}, 32)], ids=str
 )
 def test_weights_are_rounded_to_levels_of_their_group(tmp_path, ready, form, options, group):
-    after, before = left(ready, tmp_path, {"quantize": form}, data=form == "int8", **options), ready[1]["linear2.weight"]
+    after = left(ready, tmp_path, {"quantize": form}, data=form == "int8", **options)
+    before = ready[1]["linear2.weight"]
     most = {"int8": 255, "int4": 15}[form]
     for begin in range(0, 160, group):
-        some, were = after["linear2.weight"][begin : begin + group], before[begin : begin + group]
+        some = after["linear2.weight"][begin : begin + group]
+        were = before[begin : begin + group]
         assert max(len(np.unique(column)) for column in some.T) <= most
         for column, was in zip(some.T, were.T, strict=True):
             scale = np.diff(np.unique(column)).min()

@@ -103,7 +103,8 @@ def test_ranks_that_divide_a_quantised_model_compute_the_same(tmp_path, letters,
 
     def computed(mesh):
         restored = restore(done.path, mesh)
-        actual, engine = scores.scores(restored, x), Engine(restored, slots=1)
+        actual = scores.scores(restored, x)
+        engine = Engine(restored, slots=1)
         engine.submit(0, GenerationRequest(tuple(x[0].tolist()), 1))
         outputs = []
         while engine.busy:
@@ -119,7 +120,8 @@ def test_ranks_that_divide_a_quantised_model_compute_the_same(tmp_path, letters,
 
 def test_load_gives_the_weights_that_the_levels_stand_for(tmp_path, digits):
     done = smaller(digits, tmp_path / "small", {"quantize": "int4"})
-    before, after = hpcai.load(digits).parameters, hpcai.load(done.path).parameters
+    before = hpcai.load(digits).parameters
+    after = hpcai.load(done.path).parameters
     assert before.keys() == after.keys()
     for name, x in before.items():
         assert np.abs(x - after[name]).max() <= np.abs(x).max() / 6  # 7 levels, of which the last may be cut off
@@ -139,7 +141,8 @@ def test_a_quantised_model_is_neither_trained_nor_shrunk(tmp_path, digits):
 @pytest.mark.parametrize("method", [{"quantize": "int8"}, {"structured": 0.5}])
 def test_samples_that_teach_nothing_are_refused_in_words(tmp_path, method):
     """Warnings of numpy fail the test."""
-    x, y = np.random.default_rng(0).normal(size=(40, 6)).astype(np.float32), np.arange(40) % 3
+    x = np.random.default_rng(0).normal(size=(40, 6)).astype(np.float32)
+    y = np.arange(40) % 3
     path, _ = trained(tmp_path, "mlp", (x, y), hidden=(8,))
     for rows in (0, 1):
         np.savez(tmp_path / "few.npz", x=x[:rows], y=y[:rows])

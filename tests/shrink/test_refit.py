@@ -19,7 +19,8 @@ def layer(seed=0):
     """Inputs that say something of each other, a matrix with some zeros, a bias, and the inputs' moments."""
     rng = np.random.default_rng(seed)
     x = rng.standard_normal((300, 9)) @ rng.standard_normal((9, 9)) + 2
-    weight, moments = rng.standard_normal((9, 4)) * (rng.random((9, 4)) < 0.8), refit.InputMoments()
+    weight = rng.standard_normal((9, 4)) * (rng.random((9, 4)) < 0.8)
+    moments = refit.InputMoments()
     for part in np.split(x, 3):
         moments.add(part)
     return x, weight, rng.standard_normal(4), moments
@@ -54,7 +55,8 @@ def test_inputs_that_never_change_are_replaced_by_the_bias():
 def test_outputs_come_nearer_to_those_of_the_whole_model(tmp_path, kind, sizes):
     path, _ = trained(tmp_path, kind, "digits", steps=30, **sizes)
     x = sources.load("digits").x_train.reshape(-1, 8, 8)[:512]
-    expected, errors = scores(restore(path), x), []
+    expected = scores(restore(path), x)
+    errors = []
     for data in ("", "digits"):
         small = smaller(
             path, tmp_path / f"small{data}", {"structured": 0.5}, data=data, structured_layers="linear1" if kind == "cnn" else ""

@@ -76,7 +76,8 @@ def test_the_shrunken_model_equals_the_masked_model(tmp_path, model):
     _, path, x = model
     path = noisy(path, tmp_path / "noisy")
     small = smaller(path, tmp_path / "small", {"structured": 0.5}).path
-    before, after = weights.read(path), weights.read(small)
+    before = weights.read(path)
+    after = weights.read(small)
     zeros = with_zeros(before, after)
     halves = [key for key, array in before.arrays.items() if after.arrays[key].size <= array.size // 2]
     assert len(halves) >= 4
@@ -136,7 +137,8 @@ def test_any_number_of_ranks_removes_the_same_units(tmp_path, importance):
 def test_the_units_without_effect_go_first(tmp_path):
     """Half of the units are read by nobody; whatever tells importance, the function stays."""
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(32, 16), steps=20)
-    stored, idle = weights.read(path), RNG.permutation(32)[:16]
+    stored = weights.read(path)
+    idle = RNG.permutation(32)[:16]
     for name, part in (("linear1.weight", np.s_[:, idle]), ("linear1.bias", idle), ("linear2.weight", idle)):
         stored.arrays[name][part] = 0
     weights.write(stored, tmp_path / "idle")

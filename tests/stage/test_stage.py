@@ -74,7 +74,8 @@ def test_two_jobs_share_a_copy_and_a_later_one_needs_no_archive(tiny, tmp_path):
 
 
 def test_a_change_gives_another_copy_and_old_ones_are_removed(tiny, tmp_path):
-    disk, source = tmp_path / "disk", tiny.package / "__init__.py"
+    disk = tmp_path / "disk"
+    source = tiny.package / "__init__.py"
     first = staged(disk)
     before = source.stat()
     source.write_text(source.read_text().upper())
@@ -112,7 +113,8 @@ def test_an_environment_that_changes_while_it_is_packed_is_not_staged(tiny, tmp_
 
 def test_a_broadcast_that_was_cut_off_is_replaced_by_the_shared_archive(tiny, tmp_path):
     listed = contents.entries(tiny)
-    tar, cut = archive.find_or_pack(tiny, listed), tmp_path / "cut.tar"
+    tar = archive.find_or_pack(tiny, listed)
+    cut = tmp_path / "cut.tar"
     cut.write_bytes(tar.read_bytes()[:20_000])
     request = node.NodeRequest(str(tmp_path / "disk"), "key", 0, str(tar), str(cut))
     assert node.serve(request).is_ready
@@ -185,7 +187,8 @@ def test_a_real_mpirun_brings_the_answers(tiny, tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_a_running_python_keeps_its_copy(tmp_path):
     python = small_environment.create(tmp_path / "venv")
-    disk, variables = tmp_path / "a disk's ü", environment(HPCAI_CACHE=str(tmp_path / "cache"), SLURM_JOB_NUM_NODES="")
+    disk = tmp_path / "a disk's ü"
+    variables = environment(HPCAI_CACHE=str(tmp_path / "cache"), SLURM_JOB_NUM_NODES="")
     copy_python = subprocess.check_output([python, "-m", "hpcai.stage", disk], env=variables, text=True, timeout=200).strip()
     copy = Path(copy_python).parents[2]
     program = "import sys, hpcai, json, mine; print(hpcai.__file__, json.__file__, mine.__file__, sep=';', flush=True); input()"

@@ -24,7 +24,8 @@ def replicas(folder, ranks, **options):
             seen[comm.rank] = x.mean(0)  # of the step, which comes after a trial
             return computes(parameters, x, target)
 
-        model.loss_and_gradients, model.loss = noting, lambda parameters, x, target: 0.0
+        model.loss_and_gradients = noting
+        model.loss = lambda parameters, x, target: 0.0
         settings = {"batch": SAMPLES, "steps": 1, "optimizer": "sgd", "lr": 0.5, "run_dir": str(folder)}
         hpcai.fit(model, (X, np.zeros(SAMPLES), X[:2], np.zeros(2)), comm, **(settings | options))
 

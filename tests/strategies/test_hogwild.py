@@ -26,7 +26,8 @@ FEATURES = 300
 def clicks(tmp_path):
     """Samples of 12 of 300 features, whose labels depend on the features' weights, and on a pair of them."""
     rng = np.random.default_rng(0)
-    weights, lines = rng.normal(size=FEATURES), []
+    weights = rng.normal(size=FEATURES)
+    lines = []
     for _ in range(3000):
         features = np.sort(rng.choice(FEATURES, 12, replace=False))
         lines.append(f"{int(weights[features].sum() > 0)} {' '.join(f'{feature}:1' for feature in features)}")
@@ -55,7 +56,10 @@ def test_ranks_that_change_the_same_parameters_learn_and_resume(tmp_path, clicks
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_all_ranks_take_their_samples_from_the_global_batches(tmp_path, clicks, monkeypatch, ranks):
     """Also if an epoch ends within a batch, every step is a sync point, and a run resumes within an epoch."""
-    learn, order, batches, drawn = hogwild.learn, sharding.order, {}, []
+    learn = hogwild.learn
+    order = sharding.order
+    batches = {}
+    drawn = []
 
     def seen(state, samples, rows, ends, *more):
         rank = state.inner.setup.mesh.dp.rank
@@ -111,7 +115,8 @@ def test_one_long_row_takes_little_memory(tmp_path):
 
 
 def test_no_rank_trains_while_another_saves(tmp_path, clicks, monkeypatch):
-    unchanged, runs = [], arrays.runs
+    unchanged = []
+    runs = arrays.runs
 
     def slowly(replica):
         if replica.mesh.dp.rank == 0:
@@ -161,7 +166,8 @@ def test_ranks_without_common_memory_are_refused(tmp_path, clicks, monkeypatch):
 @pytest.mark.parametrize("left", range(4))
 def test_ranks_whose_common_memory_has_run_out_are_refused(tmp_path, clicks, monkeypatch, left):
     """Else each would have a counter of samples, or an order, of its own."""
-    empty, allocations = Node.empty, {}
+    empty = Node.empty
+    allocations = {}
 
     def limited(node, shape, dtype):
         allocations[node.transport.rank] = allocations.get(node.transport.rank, 0) + 1

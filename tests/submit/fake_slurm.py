@@ -25,13 +25,18 @@ class Controller:
     """Replaces subprocess.run. Each scontrol gets the next entry of `history`, where None is an outage; the last one repeats."""
 
     def __init__(self, history: Sequence[Tasks | None], accounting: Tasks | None = None, cluster: str = "") -> None:
-        self.history, self.accounting, self.cluster, self.queries = history, accounting, cluster, 0
+        self.history = history
+        self.accounting = accounting
+        self.cluster = cluster
+        self.queries = 0
 
     def __call__(self, command: Sequence[str], **_: object) -> CompletedProcess[str]:
         if command[0] == "sbatch":
-            out, error = f"7;{self.cluster}".rstrip(";"), ""
+            out = f"7;{self.cluster}".rstrip(";")
+            error = ""
         elif self.cluster and f"--clusters={self.cluster}" not in command:
-            out, error = "", "slurm_load_jobs error: Invalid job id specified"
+            out = ""
+            error = "slurm_load_jobs error: Invalid job id specified"
         else:
             out, error = self._scontrol() if command[0] == "scontrol" else self._sacct()
         return CompletedProcess(command, int(bool(error)), out, error)
@@ -72,7 +77,10 @@ class Allocation:
     """A job with --gpus-per-task=[TYPE:]COUNT. Node n has the GPUs from number n on, so that no two nodes have the same list."""
 
     def __init__(self, version: str, tasks: Sequence[int], request: str) -> None:
-        self.version, self.tasks, self.request, self.per_task = version, tasks, request, int(request.rpartition(":")[2])
+        self.version = version
+        self.tasks = tasks
+        self.request = request
+        self.per_task = int(request.rpartition(":")[2])
         self.gpus = [list(range(node, node + count * self.per_task)) for node, count in enumerate(tasks)]
 
     def variables(self) -> dict[str, str]:
@@ -88,7 +96,8 @@ class Allocation:
         }
         if self.version < "23.11":
             return common | {"SLURM_GPUS_PER_TASK": self.request}
-        gpu, sign = f"gres/gpu:{self.request}".rpartition(":")[0], ":" if self.version == "23.11" else "="
+        gpu = f"gres/gpu:{self.request}".rpartition(":")[0]
+        sign = ":" if self.version == "23.11" else "="
         binding = f"gres/gpu:per_task:{self.per_task}"
         return common | {"SLURM_TRES_PER_TASK": f"cpu{sign}2,{gpu}{sign}{self.per_task}", "SLURM_TRES_BIND": binding}
 

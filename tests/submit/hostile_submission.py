@@ -77,7 +77,8 @@ def check(script_text, folder, argv=(), env=None):
     It is run in a folder of its own below `folder`. argv, env: as given to hpcai.submit, as far as they are known.
     """
     folder = Path(folder)
-    bin, here = folder / "judge-bin", folder / "judge-here"
+    bin = folder / "judge-bin"
+    here = folder / "judge-here"
     _pretend(bin, script_text)
     here.mkdir(exist_ok=True)
     (bin / "script").write_text(script_text, encoding="utf-8")
@@ -172,7 +173,10 @@ def directives(script):
 def _words(line):
     for name in ("packjob", "hetjob"):
         line = re.sub(name, lambda collected: " " * len(collected[0]), line, flags=re.IGNORECASE)
-    collected, word, quote, i = [], None, "", 0
+    collected = []
+    word = None
+    quote = ""
+    i = 0
     while i < len(line):
         character = line[i]
         if character == "\\" and i + 1 < len(line):
@@ -181,11 +185,13 @@ def _words(line):
         elif quote:
             quote, word = ("", word) if character == quote else (quote, word + character)
         elif character in "\"'":
-            quote, word = character, word or ""
+            quote = character
+            word = word or ""
         elif character == "#":
             break
         elif character in " \t\v\f\r":
-            collected, word = collected + ([] if word is None else [word]), None
+            collected = collected + ([] if word is None else [word])
+            word = None
         else:
             word = (word or "") + character
         i += 1

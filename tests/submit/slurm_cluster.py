@@ -78,7 +78,8 @@ class Cluster:
         self.folder = owned.folder("slurm", "/tmp")
         self.environment = {"SLURM_CONF": str(self.folder / "slurm.conf")}
         self.nodes = {f"node{i + 1}": None for i in range(nodes)}
-        self.others, self.cpus = [], cpus
+        self.others = []
+        self.cpus = cpus
         self.binds = binds
         try:
             self._configure(dead_s)

@@ -41,7 +41,9 @@ class Run:
     """A run of training that is submitted, and goes on until `finish` bounds its steps."""
 
     def __init__(self, slurm, folder, *options, training=(), steps=10**6, follow=()):
-        self.slurm, self.folder, self.config = slurm, folder / "run", folder / "options.yaml"
+        self.slurm = slurm
+        self.folder = folder / "run"
+        self.config = folder / "options.yaml"
         self.bound(steps)
         self.options = [*options, "--", "--config", self.config, *TINY, "--run-dir", self.folder, *training]
         command = [sys.executable, "-m", "hpcai.submit", *follow, *map(str, self.options)]
@@ -96,10 +98,12 @@ class Short(NamedTuple):
 @pytest.fixture(scope="module")
 def short(slurm, tmp_path_factory):
     """Jobs that need no look while they run, all queued at once: by hand by the scripts, and by wrong launchers."""
-    folder, jobs = tmp_path_factory.mktemp("short"), {}
+    folder = tmp_path_factory.mktemp("short")
+    jobs = {}
 
     def queue(name, ranks, *command, **more):
-        log, run = folder / f"{name}.log", folder / name.replace(" ", "-")
+        log = folder / f"{name}.log"
+        run = folder / name.replace(" ", "-")
         sbatch_options = ("--parsable", "-N2", f"--ntasks-per-node={ranks}", f"--output={log}")
         jobs[name] = Short(
             slurm.say("sbatch", *sbatch_options, *(str(entry).format(run=run) for entry in command), **more), log, run
@@ -116,7 +120,8 @@ def short(slurm, tmp_path_factory):
 
 def test_a_run_is_followed_to_its_end(slurm, short, tmp_path):
     """In a folder and by a name that need quotes in bash, in Slurm's header, and in its pattern for logs."""
-    folder, name = tmp_path / 'it\'s 50%j "b" #$(id) packjob', "a HetJob's JobState=FAILED \\ #1"
+    folder = tmp_path / 'it\'s 50%j "b" #$(id) packjob'
+    name = "a HetJob's JobState=FAILED \\ #1"
     folder.mkdir()
     run = Run(slurm, folder, "--nodes", "2", "--name", name, f"--sbatch=--comment={name}", steps=10, follow=["--follow"])
     output = slurm.say("scontrol", "show", "job", run.job)
@@ -144,7 +149,8 @@ def test_a_wrong_launcher_is_refused(slurm, short, launch):
 
 def test_usr1_leaves_a_checkpoint_and_the_requeued_job_goes_on(slurm, tmp_path):
     """By each launcher, beside each other."""
-    runs, ranks = {}, {launcher: 1 if launcher == "mpirun" else 2 for launcher in LAUNCHERS}
+    runs = {}
+    ranks = {launcher: 1 if launcher == "mpirun" else 2 for launcher in LAUNCHERS}
     for launcher in LAUNCHERS:
         (tmp_path / launcher).mkdir()
         flags = ("--nodes", "2", "--ranks-per-node", ranks[launcher], "--launcher", launcher)
@@ -250,7 +256,8 @@ def test_programs_of_a_job_on_two_nodes_find_their_ranks(slurm, tmp_path, way):
     """Under srun all programs give names, or a variable gives the sizes. Under mpirun the second node cannot see the launcher."""
     (tmp_path / "named.py").write_text(NAMED)
     (tmp_path / "solver.py").write_text("from hpcai.comm.transport.mpi import library; library.load()")  # see launch/pmi.py
-    learner, solver = f"{sys.executable} named.py learner", f"{sys.executable} {'named.py ' * (way == 'by name')}solver.py"
+    learner = f"{sys.executable} named.py learner"
+    solver = f"{sys.executable} {'named.py ' * (way == 'by name')}solver.py"
     (tmp_path / "job").write_text(f"0 {solver}\n1-3 {learner}\n")
     command = f"{next(iter(LAUNCHERS.values()))} --multi-prog job"
     if way == "mpirun":

@@ -13,7 +13,8 @@ from tests.submit.test_submit import run
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-RUNS, DONE = "RUNNING", "COMPLETED"
+RUNS = "RUNNING"
+DONE = "COMPLETED"
 MISSED = [{"0": RUNS, "1": RUNS}, {"1": DONE}]
 HISTORIES = {  # tasks, answers of scontrol, answer of sacct, exit code, message
     "a failed task is forgotten": (2, [{"0": "FAILED 3:0", "1": RUNS}, {"1": RUNS}, {"1": DONE}], None, 3, "task 7_0: FAILED"),

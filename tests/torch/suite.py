@@ -131,7 +131,8 @@ def job(count, names, log, carrier):
     process = command.start(
         count, *arguments, program=("-m", "tests.torch.suite"), WORLD_SIZE=str(count), GLOO_SOCKET_IFNAME="lo"
     )
-    begun, ended = "", {}
+    begun = ""
+    ended = {}
     try:
         out, err = process.communicate(timeout=LIMIT_S + 20 * len(names))
     except subprocess.TimeoutExpired:

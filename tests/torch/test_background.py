@@ -19,7 +19,8 @@ def no_call_is_left():
 
 
 def test_a_handle_is_complete_only_after_its_call():
-    x, released = torch.zeros(2), threading.Event()
+    x = torch.zeros(2)
+    released = threading.Event()
 
     def call():
         released.wait(LIMIT.total_seconds())
@@ -44,7 +45,8 @@ def test_a_failed_call_raises_in_each_wait_but_not_in_the_next_call():
 
 
 def test_a_call_that_the_background_thread_starts_runs_at_once():
-    x, seen = torch.zeros(1), []
+    x = torch.zeros(1)
+    seen = []
 
     def outer():
         inner = background.start(lambda: x.add_(1), [x])

@@ -30,12 +30,15 @@ def test_any_history_gives_the_order_of_an_undisturbed_run(comm, world, tmp_path
     KEPT_GROUPS.extend(groups)
     for seed in range(int(os.environ.get("HPCAI_FUZZ", 3))):
         rng = np.random.default_rng(seed)
-        lengths, shuffle = rng.integers(1, 30, rng.integers(1, 5)).tolist(), int(rng.integers(1, 80))
+        lengths = rng.integers(1, 30, rng.integers(1, 5)).tolist()
+        shuffle = int(rng.integers(1, 80))
         source = comm.on_root(functools.partial(files.parquet, tmp_path / str(seed), lengths, 6))
-        ledger, state = [], None
+        ledger = []
+        state = None
         while not state or state["epoch"] < 2:
             size, batch, steps, cache, per_node = (int(rng.integers(1, most + 1)) for most in (comm.size, 30, 6, 2, 4))
-            shares, new_state = [], None
+            shares = []
+            new_state = None
             if comm.rank < size:
                 ranks = data.ranks(groups[size - 1])
                 ranks.layout = NodeLayout(rank // per_node for rank in range(size))
@@ -43,9 +46,11 @@ def test_any_history_gives_the_order_of_an_undisturbed_run(comm, world, tmp_path
                 if state:
                     loader.load_state_dict(state)
                 batches = (share["id"].tolist() for _ in range(loader.epoch, 2) for share in loader)
-                shares, new_state = [*itertools.islice(batches, steps)], loader.state_dict()
+                shares = [*itertools.islice(batches, steps)]
+                new_state = loader.state_dict()
             by_rank, states = zip(*comm.allgather_object((shares, new_state))[:size], strict=True)
-            ledger, state = ledger + [i for ids in files.merged(by_rank) for i in ids], states[0]
+            ledger = ledger + [i for ids in files.merged(by_rank) for i in ids]
+            state = states[0]
         single = files.alone(source, seed=seed, shuffle=shuffle)
         assert ledger == [i for _ in range(2) for batch in single for i in batch["id"].tolist()]
     comm.barrier()
@@ -70,16 +75,20 @@ def loaders(length, size, batch, seed=0, **options):
 @pytest.mark.parametrize("seed", range(20))
 def test_a_data_set_with_indices_resumes_on_other_numbers_of_ranks(seed):
     rng = np.random.default_rng(seed)
-    length, ledger, state = int(rng.integers(1, 60)), [], None
+    length = int(rng.integers(1, 60))
+    ledger = []
+    state = None
     while not state or state["epoch"] < 2:
-        steps, by_rank = int(rng.integers(5)), []
+        steps = int(rng.integers(5))
+        by_rank = []
         for loader in loaders(length, int(rng.integers(1, 9)), int(rng.integers(1, 5)), seed):
             if state:
                 loader.load_state_dict(state)
             shares = [*itertools.islice((share for _ in range(loader.epoch, 2) for share in loader), steps)]
             assert all(len(share["id"]) == len(share["pair"][0]) == len(share["pair"][1]) for share in shares)
             by_rank.append([share["id"].tolist() for share in shares])
-        ledger, state = ledger + [i for ids in files.merged(by_rank) for i in ids], loader.state_dict()
+        ledger = ledger + [i for ids in files.merged(by_rank) for i in ids]
+        state = loader.state_dict()
     (single,) = loaders(length, 1, length, seed)
     assert ledger == [i for _ in range(2) for batch in single for i in batch["id"].tolist()]
     assert sorted(ledger[:length]) == sorted(ledger[length:]) == [*range(length)]
@@ -133,7 +142,8 @@ def ids_of(loader):
 def test_an_iterable_data_set_has_its_loaders_length_epochs_and_state(tmp_path):
     source = files.parquet(tmp_path, [10])
     plain = files.alone(source, 4)
-    _, second_epoch = ids_of(plain), ids_of(plain)
+    _ = ids_of(plain)
+    second_epoch = ids_of(plain)
     dataset = data.LoaderDataset(files.alone(source, 4))
     assert len(dataset) == 3
     dataset.set_epoch(1)
@@ -200,7 +210,8 @@ def test_a_programs_own_collation_needs_a_sample_for_each_rank():
 
 def test_a_loop_ends_when_another_has_moved_the_position():
     (loader,) = loaders(10, 1, 2)
-    first, second = iter(loader), iter(loader)
+    first = iter(loader)
+    second = iter(loader)
     next(first)
     next(second)
     with pytest.raises(UsageError, match="expected one loop at a time"):

@@ -35,7 +35,8 @@ def means(world, how, steps=1, same=False, **options):
     """What arrives of each step's gradients, and their exact means. same: each step has the same gradients."""
     net = torch.nn.parallel.DistributedDataParallel(Slopes(), process_group=world, gradient_as_bucket_view=True)
     hpcai.torch.hook(net, how, **options)
-    reduced, exact = [], []
+    reduced = []
+    exact = []
     for step in range(steps):
         net.zero_grad()
         net(slopes(dist.get_rank(), step * (not same))).backward()
@@ -82,8 +83,10 @@ def polled(work):
 
 
 def test_handles_are_completed_when_the_tensors_are_there(world):
-    rank, ranks = dist.get_rank(), dist.get_world_size()
-    x, y = torch.full((5,), rank + 1.0), torch.full((3,), rank)
+    rank = dist.get_rank()
+    ranks = dist.get_world_size()
+    x = torch.full((5,), rank + 1.0)
+    y = torch.full((3,), rank)
     works = [dist.all_reduce(x, async_op=True), dist.all_reduce(y, dist.ReduceOp.MAX, async_op=True)]
     for work in reversed(works):
         polled(work)
@@ -91,7 +94,8 @@ def test_handles_are_completed_when_the_tensors_are_there(world):
     assert all(work.is_success() and work.wait() for work in works)
     z = torch.full((2,), float(rank))
     assert dist.all_reduce(z, async_op=True).get_future().wait()[0].tolist() == [ranks * (ranks - 1) / 2] * 2
-    to, source = (rank + 1) % ranks, (rank - 1) % ranks
+    to = (rank + 1) % ranks
+    source = (rank - 1) % ranks
     if ranks > 1:
         buffers = [torch.zeros(2, 2)[:, 0], torch.zeros(1)]  # the first one is received by way of a copy
         received = [dist.irecv(buffer, source, tag=tag) for tag, buffer in enumerate(buffers)]

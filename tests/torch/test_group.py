@@ -101,7 +101,8 @@ def test_broadcast_reduce_gather_and_scatter(world, gloo):
 
         check_same(world, gloo, gather, x, *several)
         check_same(world, gloo, scatter, x, *several)
-        total, expected = drawn((9,), torch.float32), drawn((9,), torch.float32)
+        total = drawn((9,), torch.float32)
+        expected = drawn((9,), torch.float32)
         dist.reduce(total, root)
         dist.all_reduce(expected, group=gloo)
         assert torch.equal(total, expected if dist.get_rank() == root else drawn((9,), torch.float32))
@@ -110,10 +111,12 @@ def test_broadcast_reduce_gather_and_scatter(world, gloo):
 @pytest.mark.parametrize("n", [1, 5, 20000])
 def test_gathers_scatters_and_exchanges_of_one_tensor(world, gloo, n):
     ranks = dist.get_world_size()
-    x, whole = drawn((n, 2), torch.float32), drawn((n * ranks, 2), torch.float32)
+    x = drawn((n, 2), torch.float32)
+    whole = drawn((n * ranks, 2), torch.float32)
     check_same(world, gloo, lambda group, x, out: dist.all_gather_into_tensor(out, x, group=group), x, whole)
     check_same(world, gloo, lambda group, x, out: dist.all_to_all_single(out, x, group=group), whole, torch.empty_like(whole))
-    total, original = whole.clone(), whole.clone()
+    total = whole.clone()
+    original = whole.clone()
     dist.all_reduce(total, group=gloo)
     dist.reduce_scatter_tensor(x, original)
     assert torch.equal(x, total.chunk(ranks)[dist.get_rank()])
@@ -126,9 +129,11 @@ def test_gathers_scatters_and_exchanges_of_one_tensor(world, gloo, n):
 
 
 def test_lists_of_any_lengths(world, gloo):
-    ranks, rank = dist.get_world_size(), dist.get_rank()
+    ranks = dist.get_world_size()
+    rank = dist.get_rank()
     sizes = [[(3 * a + b) % 5 for b in range(ranks)] for a in range(ranks)]  # a sends b so many rows
-    sending, coming = sizes[rank], [row[rank] for row in sizes]
+    sending = sizes[rank]
+    coming = [row[rank] for row in sizes]
     x = drawn((sum(sending), 3), torch.float32)
     check_same(
         world, gloo, lambda group, x, out: dist.all_to_all_single(out, x, coming, sending, group), x, torch.empty(sum(coming), 3)
@@ -159,11 +164,14 @@ def test_sparse_tensors(world, gloo):
 
 
 def test_messages_with_tags_and_from_any_rank(world):
-    ranks, rank = dist.get_world_size(), dist.get_rank()
+    ranks = dist.get_world_size()
+    rank = dist.get_rank()
     if ranks == 1:
         return
-    to, source = (rank + 1) % ranks, (rank - 1) % ranks
-    first, second = torch.empty(70000), torch.empty(3)
+    to = (rank + 1) % ranks
+    source = (rank - 1) % ranks
+    first = torch.empty(70000)
+    second = torch.empty(3)
     pending = [dist.irecv(second, source, tag=2), dist.irecv(first, source, tag=1)]
     pending += [dist.isend(torch.full((70000,), float(rank)), to, tag=1), dist.isend(torch.full((3,), -1.0 - rank), to, tag=2)]
     for work in pending:
@@ -178,7 +186,8 @@ def test_messages_with_tags_and_from_any_rank(world):
 
 
 def test_groups_of_members_alone_and_many_of_them(world):
-    ranks, rank = dist.get_world_size(), dist.get_rank()
+    ranks = dist.get_world_size()
+    rank = dist.get_rank()
     for turn in range(60):
         members = sorted({turn % ranks, (turn + 1) % ranks})
         group = dist.new_group(members)
@@ -207,7 +216,8 @@ def test_other_threads_may_call(world):
 
 
 def test_batches_of_messages(world):
-    ranks, rank = dist.get_world_size(), dist.get_rank()
+    ranks = dist.get_world_size()
+    rank = dist.get_rank()
     received = torch.empty(2)
     batch = [
         dist.P2POp(dist.irecv, received, (rank - 1) % ranks),
@@ -254,7 +264,9 @@ def test_a_group_has_the_programs_timeout_else_the_users_else_pytorchs(world, mo
 
 
 def test_a_barrier_has_its_own_timeout(world, monkeypatch):
-    options, limits, before_s = dist.BarrierOptions(), [], world.comm.transport.timeout_s
+    options = dist.BarrierOptions()
+    limits = []
+    before_s = world.comm.transport.timeout_s
     options.timeout = timedelta(seconds=7)
     monkeypatch.setattr(world.comm, "barrier", lambda: limits.append(world.comm.transport.timeout_s))
     world.barrier(options)
@@ -265,7 +277,8 @@ def test_a_barrier_has_its_own_timeout(world, monkeypatch):
 def test_direct_calls_take_a_tensor_as_gloos_do(world, gloo):
     results = []
     for group in (world, gloo):
-        x, y = drawn((3, 2), torch.float32), drawn((3, 2), torch.float32, 1)
+        x = drawn((3, 2), torch.float32)
+        y = drawn((3, 2), torch.float32, 1)
         group.allreduce(x, dist.ReduceOp.MAX).wait()
         group.broadcast(y, group.size() - 1).wait()
         results.append((x.tolist(), y.tolist()))
@@ -273,7 +286,8 @@ def test_direct_calls_take_a_tensor_as_gloos_do(world, gloo):
 
 
 def test_a_gather_into_one_tensor(world):
-    options, ranks = dist.GatherOptions(), dist.get_world_size()
+    options = dist.GatherOptions()
+    ranks = dist.get_world_size()
     options.rootRank = ranks - 1
     output = torch.empty(2 * ranks if dist.get_rank() == ranks - 1 else 0)
     world.gather_single(output, torch.full((2,), 1.0 * dist.get_rank()), options)

@@ -116,12 +116,15 @@ def test_the_total_residual_survives_another_number_of_ranks(how, before, after)
     def program(comm):
         reducer = named.by_name(how, comm.size, places=[(0, (50, 100))])
         rng = np.random.default_rng(comm.rank)
-        state, delivered, submitted = reducer.init(np.zeros(n, np.float32)), np.zeros(n), np.zeros(n)
+        state = reducer.init(np.zeros(n, np.float32))
+        delivered = np.zeros(n)
+        submitted = np.zeros(n)
         for _ in range(3):
             x = rng.normal(size=n).astype(np.float32)
             submitted += x
             done = reducer.reduce(x, comm, state)
-            state, delivered = done.state, delivered + done.mean
+            state = done.state
+            delivered = delivered + done.mean
         return compressed.to_state_dict(state), delivered, submitted
 
     results = threads.run(before, program)

@@ -38,7 +38,8 @@ TRUTH = {
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 def test_reductions(dtype):
     for op, shape in itertools.product(TRUTH, ((), (5,), (3, 0), (2, 3, 4), (200, 100))):
-        local, truth = of_rank(hvd.rank(), *shape, dtype=dtype), TRUTH[op](of_all(*shape, dtype=dtype)).to(dtype)
+        local = of_rank(hvd.rank(), *shape, dtype=dtype)
+        truth = TRUTH[op](of_all(*shape, dtype=dtype)).to(dtype)
         kept = local.clone()
         torch.testing.assert_close(hvd.allreduce(local, op=op), truth)
         assert torch.equal(local, kept)
@@ -47,7 +48,8 @@ def test_reductions(dtype):
 
 
 def test_tensors_whose_elements_do_not_lie_in_order():
-    local, truth = of_rank(hvd.rank(), 300, 200).t(), of_all(300, 200).sum(0).t()
+    local = of_rank(hvd.rank(), 300, 200).t()
+    truth = of_all(300, 200).sum(0).t()
     hvd.allreduce_(local, op=hvd.Sum)
     assert torch.equal(local, truth)
     local = of_rank(hvd.rank(), 4, 3).t()
@@ -56,7 +58,8 @@ def test_tensors_whose_elements_do_not_lie_in_order():
 
 
 def test_factors_and_half_precision():
-    local, total = of_rank(hvd.rank(), 50), of_all(50).sum(0)
+    local = of_rank(hvd.rank(), 50)
+    total = of_all(50).sum(0)
     torch.testing.assert_close(hvd.allreduce(local, op=hvd.Sum, prescale_factor=0.5, postscale_factor=3.0), 1.5 * total)
     assert torch.equal(hvd.allreduce(local, average=False, compression=hvd.Compression.fp16), total)
     torch.testing.assert_close(hvd.allreduce(local), total / hvd.size())
@@ -65,7 +68,9 @@ def test_factors_and_half_precision():
 @pytest.mark.parametrize("seed", range(5))
 def test_ranks_make_calls_in_any_order(seed):
     """Of all kinds, and wait for them in another order than they made them."""
-    size, rank, own = hvd.size(), hvd.rank(), random.Random(100 * seed + hvd.rank())
+    size = hvd.size()
+    rank = hvd.rank()
+    own = random.Random(100 * seed + hvd.rank())
     begin = {
         "sum": lambda x, name: hvd.allreduce_async(x, name=name, op=hvd.Sum),
         "gather": lambda x, name: hvd.allgather_async(x[: rank + 1], name=name),
@@ -107,7 +112,8 @@ def test_a_rank_that_needs_one_result_before_it_asks_for_the_next():
 
 
 def test_objects_and_parts():
-    size, rank = hvd.size(), hvd.rank()
+    size = hvd.size()
+    rank = hvd.rank()
     assert hvd.allgather_object({"rank": rank, "text": "x" * rank}) == [{"rank": r, "text": "x" * r} for r in range(size)]
     assert hvd.broadcast_object(("from", rank), root_rank=size - 1) == ("from", size - 1)
     received, counts = hvd.alltoall(torch.full((size * (rank + 1),), rank), splits=[rank + 1] * size)
@@ -122,7 +128,8 @@ def test_objects_and_parts():
 
 
 def test_tensors_without_elements():
-    size, rank = hvd.size(), hvd.rank()
+    size = hvd.size()
+    rank = hvd.rank()
     assert hvd.allreduce_(torch.Tensor(0), name="barrier").shape == (0,)
     assert hvd.allgather(torch.full((rank, 2), rank)).shape == (size * (size - 1) // 2, 2)
     only_last = [0] * (size - 1) + [3]  # of which only the last rank gets rows, and all others none
@@ -134,7 +141,8 @@ def test_tensors_without_elements():
 
 def test_adasum():
     """Of what agrees it is the mean, of what points apart the sum, and else what the paper's formula says."""
-    size, rank = hvd.size(), hvd.rank()
+    size = hvd.size()
+    rank = hvd.rank()
     torch.testing.assert_close(hvd.allreduce(torch.ones(5), op=hvd.Adasum), torch.ones(5))
     assert hvd.allreduce(torch.eye(size)[rank], op=hvd.Adasum).tolist() == [1.0] * size
     a, b = torch.tensor([1.0, 2.0]), torch.tensor([3.0, -1.0])  # a.b = 1, a.a = 5, b.b = 10
@@ -145,7 +153,8 @@ def test_adasum():
 
 
 def test_gradients_flow():
-    size, rank = hvd.size(), hvd.rank()
+    size = hvd.size()
+    rank = hvd.rank()
     x = torch.ones(2 * size, 3, requires_grad=True)
     scale = float(rank + 1)
     for result, expected in (
@@ -189,7 +198,8 @@ def test_operations_without_a_gradient_say_so():
 
 
 def test_ranks_with_fewer_batches_join():
-    size, rank = hvd.size(), hvd.rank()
+    size = hvd.size()
+    rank = hvd.rank()
     for round_ in range(2):
         steps = [1 + (r + round_) % size for r in range(size)]
         for step in range(steps[rank]):

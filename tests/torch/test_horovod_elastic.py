@@ -30,7 +30,8 @@ def step(state):
 
 def test_a_state_goes_back_to_its_commit():
     state = state_of()
-    model, first = state.model, values(state)
+    model = state.model
+    first = values(state)
     step(state)
     state.restore()
     assert values(state) == first
@@ -66,7 +67,8 @@ def test_ranks_begin_alike():
 
 @pytest.mark.parametrize("shuffle", [True, False])
 def test_a_sampler_divides_the_remaining_samples(shuffle):
-    size, rank = hvd.size(), hvd.rank()
+    size = hvd.size()
+    rank = hvd.rank()
     sampler = hvd.elastic.ElasticSampler(range(50), shuffle=shuffle)
     whole = hvd.allgather_object(list(sampler))
     assert set().union(*whole) == set(range(50))
@@ -104,7 +106,8 @@ def test_steps_after_a_restore_leave_the_commit_as_it_was():
 
 @pytest.mark.parametrize("skip_sync", [False, True])
 def test_an_interrupt_starts_the_function_again_with_the_present_state(skip_sync):
-    state, resets = state_of(), []
+    state = state_of()
+    resets = []
     state.register_reset_callbacks([lambda: resets.append(state.epoch)])
 
     @hvd.elastic.run

@@ -107,7 +107,8 @@ def test_an_optimizer_that_compares_losses(search):
 
 def test_hooks_are_called_once_a_step():
     """Also after a state was loaded, for which PyTorch changes the class."""
-    net, calls = network(), []
+    net = network()
+    calls = []
     optimizer = hvd.DistributedOptimizer(adam(net))
     optimizer.register_step_pre_hook(lambda *_: calls.append(net[0].bias.grad.clone()))
     optimizer.load_state_dict(optimizer.state_dict())
@@ -129,7 +130,8 @@ def test_a_schedule_that_was_made_first():
 
 @pytest.mark.parametrize("compression", [hvd.Compression.none, "topk:0.5"])
 def test_groups_that_are_changed_by_hand(compression):
-    first, second = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+    first = torch.nn.Linear(2, 2)
+    second = torch.nn.Linear(2, 2)
     hvd.broadcast_parameters([*first.parameters(), *second.parameters()], 0)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(first.parameters(), 0.1), compression=compression)
     optimizer.param_groups.append({**optimizer.param_groups[0], "params": list(second.parameters())})

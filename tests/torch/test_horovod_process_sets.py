@@ -9,7 +9,8 @@ import hpcai.torch.horovod as hvd  # noqa: E402
 
 
 def test_groups_of_ranks():
-    size, rank = hvd.size(), hvd.rank()
+    size = hvd.size()
+    rank = hvd.rank()
     if size == 1:
         return
     part = hvd.add_process_set(range(size - 1, 0, -1))
@@ -65,7 +66,8 @@ def test_local_and_cross_ranks():
 def test_sets_from_communicators_of_mpi4py():
     from mpi4py import MPI
 
-    size, rank = hvd.size(), hvd.rank()
+    size = hvd.size()
+    rank = hvd.rank()
     halves = hvd.ProcessSet(MPI.COMM_WORLD.Split(rank % 2))
     whole = hvd.ProcessSet(MPI.COMM_WORLD)
     last = hvd.ProcessSet(MPI.COMM_WORLD.Split(0 if rank == size - 1 else MPI.UNDEFINED))
@@ -97,7 +99,8 @@ def test_an_optimizer_steps_with_its_own_gradients_outside_its_set(options, with
 
 
 def test_in_a_job_of_one_rank_an_unused_parameter_keeps_no_gradient():
-    used, unused = torch.ones(1, requires_grad=True), torch.ones(1, requires_grad=True)
+    used = torch.ones(1, requires_grad=True)
+    unused = torch.ones(1, requires_grad=True)
     rank = hvd.rank()
     hvd.shutdown()
     hvd.init([rank])

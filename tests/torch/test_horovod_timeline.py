@@ -24,7 +24,8 @@ def rows_of(path):
 
 
 def test_the_timeline_shows_the_late_rank(tmp_path):
-    path, late = tmp_path / "timeline.json", hvd.size() - 1
+    path = tmp_path / "timeline.json"
+    late = hvd.size() - 1
     hvd.start_timeline(str(path), mark_cycles=True)
     if hvd.rank() == late:
         time.sleep(0.5)

@@ -96,7 +96,8 @@ def test_clipping_closures_and_several_passes():
 
 
 def test_parameters_that_only_some_ranks_use():
-    net, other = torch.nn.Linear(2, 1), torch.nn.Linear(2, 1)
+    net = torch.nn.Linear(2, 1)
+    other = torch.nn.Linear(2, 1)
     for module in (net, other):
         hvd.broadcast_parameters(module.state_dict(), 0)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([*net.parameters(), *other.parameters()], 1.0))
@@ -148,7 +149,8 @@ def test_adasum_reduces_parameter_changes():
 
 
 def test_ranks_of_a_process_set_train_together():
-    size, rank = hvd.size(), hvd.rank()
+    size = hvd.size()
+    rank = hvd.rank()
     if size == 1:
         return
     halves = [hvd.add_process_set(range(size // 2)), hvd.add_process_set(range(size // 2, size))]
@@ -239,10 +241,12 @@ def test_batch_normalization_over_all_ranks():
     size = hvd.size()
     lengths = [2 + r for r in range(size)]
     whole = torch.randn(sum(lengths), 4, 5, requires_grad=True)
-    plain, ours = torch.nn.BatchNorm1d(4), hvd.SyncBatchNorm(4)
+    plain = torch.nn.BatchNorm1d(4)
+    ours = hvd.SyncBatchNorm(4)
     part = whole.detach().split(lengths)[hvd.rank()].clone().requires_grad_()
     weights = torch.randn(sum(lengths), 4, 5)
-    y, expected = ours(part), plain(whole)
+    y = ours(part)
+    expected = plain(whole)
     torch.testing.assert_close(y, expected.split(lengths)[hvd.rank()])
     (y * weights.split(lengths)[hvd.rank()]).sum().backward()
     (expected * weights).sum().backward()

@@ -23,13 +23,15 @@ def run(ranks, folder, steps, before=(), after=()):
 
 def test_each_library_trains_and_resumes_on_other_ranks_as_over_gloo(tmp_path_factory):
     """One test for all three libraries, since each rank takes seconds to import them. The resumed run uses the import."""
-    ours, theirs = tmp_path_factory.mktemp("hpcai"), tmp_path_factory.mktemp("gloo")
+    ours = tmp_path_factory.mktemp("hpcai")
+    theirs = tmp_path_factory.mktemp("gloo")
     gloo = ("-m", "hpcai.torch", "--backend", "gloo")
     first = run(2, ours, 4, before=("-m", "hpcai.torch")), run(2, theirs, 4, before=gloo)
     resumed = run(3, ours, 8, after=("import",)), run(3, theirs, 8, before=gloo)
     for library in ("accelerate", "trainer", "lightning"):
         for ranks, (over_hpcai, over_gloo) in ((2, first), (3, resumed)):
-            seen, expected = over_hpcai[library], over_gloo[library]
+            seen = over_hpcai[library]
+            expected = over_gloo[library]
             assert (seen["group"], expected["group"], seen["ranks"]) == ("ProcessGroupHpcai", "ProcessGroup", ranks), library
             assert len(seen["losses"]) == 4, library
             assert seen["losses"] == pytest.approx(expected["losses"], rel=1e-4), library

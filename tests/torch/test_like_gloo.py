@@ -49,7 +49,8 @@ def broadcast(group, outputs, inputs):
 
 
 def send_to_next(group, outputs, inputs):
-    rank, ranks = dist.get_rank(), dist.get_world_size()
+    rank = dist.get_rank()
+    ranks = dist.get_world_size()
     if ranks > 1:
         sent = dist.isend(inputs[0], (rank + 1) % ranks, group)
         dist.recv(outputs[0], (rank - 1) % ranks, group)
@@ -170,7 +171,8 @@ def over_gloo(name, gloo, outputs, inputs):
 def test_each_call_with_each_kind_of_tensor(world, gloo, name):
     call = CALLS[name]
     for length in LENGTHS:
-        outputs, inputs = tensors(call.outputs, length, 0), tensors(call.inputs, length, 1)
+        outputs = tensors(call.outputs, length, 0)
+        inputs = tensors(call.inputs, length, 1)
         expected, changed = over_gloo(name, gloo, [x.clone() for x in outputs], inputs)
         for kind, make in KINDS.items():
             writable = KINDS["plain"] if kind == "read-only" else make
@@ -207,7 +209,8 @@ def alone():
 
 
 def test_other_dtypes_and_sizes_are_refused(world):
-    group, x = alone(), torch.ones(4)
+    group = alone()
+    x = torch.ones(4)
     calls = {
         "all_gather_single": lambda out: group.all_gather_single(out, x),
         "all_gather_single_coalesced": lambda out: group.all_gather_single_coalesced([out], [x]),
@@ -233,7 +236,8 @@ def test_other_dtypes_and_sizes_are_refused(world):
 
 
 def test_each_refusal_is_a_runtime_error_and_a_usage_error(world):
-    ranks, x = dist.get_world_size(), torch.ones(2)
+    ranks = dist.get_world_size()
+    x = torch.ones(2)
     for root in (-1, ranks):
         options = SimpleNamespace(rootRank=root, reduceOp=dist.ReduceOp(dist.ReduceOp.SUM))
         check_refused(partial(world.broadcast, [x], options), "invalid root rank")
@@ -268,7 +272,8 @@ def test_a_failed_background_call_is_raised_once_and_later_calls_end(world):
     if dist.get_world_size() == 1:
         return
     world.uses_thread = True
-    x, minute = torch.ones(2), timedelta(minutes=1)
+    x = torch.ones(2)
+    minute = timedelta(minutes=1)
     failed = dist.all_reduce(x, dist.ReduceOp.BAND, async_op=True)
     later = dist.all_reduce(x, async_op=True)
     check_refused(lambda: failed.wait(minute), "BAND")
@@ -282,10 +287,13 @@ def test_a_failed_background_call_is_raised_once_and_later_calls_end(world):
 @pytest.mark.parametrize("memory", ["staged", "attached", "symmetric"])
 @pytest.mark.parametrize("op", ["SUM", "AVG", "MAX", "PRODUCT"])
 def test_reduce_scatter_only_reads_on_each_path(world, memory, op):
-    length, op = 100003, getattr(dist.ReduceOp, op)
+    length = 100003
+    op = getattr(dist.ReduceOp, op)
     for dtype in (torch.float32, torch.bfloat16, torch.int32):
         (x,) = tensors("joined", length, 0, dtype)
-        original, total, output = x.clone(), x.clone(), torch.empty(length, dtype=dtype)
+        original = x.clone()
+        total = x.clone()
+        output = torch.empty(length, dtype=dtype)
         dist.all_reduce(total, op)
         if memory == "symmetric":
             x = hpcai.torch.symmetric_empty(len(x), dtype=dtype).copy_(x)
@@ -348,7 +356,8 @@ def test_a_longer_message_is_the_error_of_its_own_handle(world, polls):
 
 def test_the_timeout_of_a_receive_is_a_runtime_error_that_names_the_source(world):
     neighbors()
-    group, work = dist.new_group(), None
+    group = dist.new_group()
+    work = None
     if dist.get_rank() == 0:
         group.set_timeout(timedelta(milliseconds=50))
         work = dist.irecv(x := torch.zeros(1), 1, group)
@@ -378,7 +387,8 @@ WAITS = {
 
 def check_message_moves(wait, waiting_side):
     """Rank 0 has a long message in flight when it begins the wait, which rank 1 reaches only after the message has ended."""
-    x, work = torch.full((1 << 21,), float(dist.get_rank())), None
+    x = torch.full((1 << 21,), float(dist.get_rank()))
+    work = None
     if dist.get_rank() == 0:
         work = (dist.irecv if waiting_side == "receiver" else dist.isend)(x, 1)
     dist.barrier()

@@ -12,7 +12,8 @@ import hpcai.torch  # noqa: E402
 from hpcai.errors import UsageError  # noqa: E402
 from hpcai.torch import modules  # noqa: E402
 
-STEPS, LR = 12, 0.2
+STEPS = 12
+LR = 0.2
 
 
 @pytest.fixture
@@ -49,7 +50,8 @@ DATA = {"classes": np.argmax(X, 1), "quantities": (X.sum(1) - X.sum(1).mean()) /
 @pytest.mark.parametrize("case", DATA)
 def test_a_module_as_it_is(comm, folder, case):
     """With the loss that fits the data."""
-    y, cut = DATA[case], case == "classes"
+    y = DATA[case]
+    cut = case == "classes"
     net = network(3 if cut else 1)
     before = copy.deepcopy(net)
     more = {"zero": 1} if cut else {}
@@ -86,7 +88,8 @@ def test_a_loss_and_frozen_parameters(comm, folder):
 class Bytes(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.embedding, self.output = torch.nn.Embedding(256, 16), torch.nn.Linear(16, 256)
+        self.embedding = torch.nn.Embedding(256, 16)
+        self.output = torch.nn.Linear(16, 256)
 
     def forward(self, x):
         return self.output(self.embedding(x))

@@ -8,6 +8,8 @@ from hpcai.torch import spawn_arguments  # noqa: E402
 
 
 def test_tensors_are_found_in_modules_dictionaries_and_lists():
-    x, y, layer = torch.ones(1), torch.ones(2), torch.nn.Linear(2, 3)
+    x = torch.ones(1)
+    y = torch.ones(2)
+    layer = torch.nn.Linear(2, 3)
     found = spawn_arguments.tensors((x, "text", {"model": layer, "more": [3, y]}))
     assert [*map(id, found)] == [*map(id, (x, layer.weight, layer.bias, y))]

@@ -47,7 +47,8 @@ def data_parallel(group, **options):
 def sharded(group):
     if not hasattr(torch.cpu.Stream, "record_event"):
         pytest.skip("this PyTorch has no fully_shard on CPUs, over any backend")
-    net, mesh = network(), DeviceMesh.from_group(group, "cpu")
+    net = network()
+    mesh = DeviceMesh.from_group(group, "cpu")
     for layer in (net[0], net[2]):
         fully_shard(layer, mesh=mesh)
     return fully_shard(net, mesh=mesh)
@@ -86,7 +87,8 @@ def test_tensor_parallel(world, gloo):
 def test_distributed_checkpoint(world, tmp_path):
     import torch.distributed.checkpoint as dcp
 
-    folder, net = shared_folder(tmp_path), sharded(world)
+    folder = shared_folder(tmp_path)
+    net = sharded(world)
     expected = train(net)
     dcp.save(net.state_dict(), checkpoint_id=folder)
     other = sharded(world)
@@ -121,7 +123,8 @@ def test_full_weights_of_rank_0_load_into_a_sharded_model(world):
 
     whole = network()
     torch.nn.init.constant_(whole[2].weight, 0.25)
-    net, options = sharded(world), StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
+    net = sharded(world)
+    options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
     set_model_state_dict(net, whole.state_dict() if dist.get_rank() == 0 else {}, options=options)
     assert torch.equal(parameters(net), parameters(whole))
 
@@ -130,7 +133,8 @@ def test_full_weights_of_rank_0_load_into_a_sharded_model(world):
 def test_a_checkpoint_is_written_in_the_background_while_training_goes_on(world, tmp_path):
     import torch.distributed.checkpoint as dcp
 
-    folder, net = shared_folder(tmp_path), sharded(world)
+    folder = shared_folder(tmp_path)
+    net = sharded(world)
     dcp.async_save(net.state_dict(), checkpoint_id=f"{folder}/first").result()
     expected = train(net)
     saving = dcp.async_save(net.state_dict(), checkpoint_id=f"{folder}/second", process_group=dist.new_group())
@@ -145,9 +149,12 @@ def test_a_checkpoint_is_written_in_the_background_while_training_goes_on(world,
 def test_a_pipeline(world):
     from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
-    ranks, rank = dist.get_world_size(), dist.get_rank()
+    ranks = dist.get_world_size()
+    rank = dist.get_rank()
     torch.manual_seed(0)
-    layers, x, y = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(ranks))), torch.randn(12, 4), torch.randn(12, 4)
+    layers = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(ranks)))
+    x = torch.randn(12, 4)
+    y = torch.randn(12, 4)
     (expected,) = torch.autograd.grad(torch.nn.functional.mse_loss(layers(x), y), layers[rank].weight)
     schedule = Schedule1F1B(PipelineStage(layers[rank], rank, ranks, torch.device("cpu")), 4, torch.nn.functional.mse_loss)
     schedule.step(*[x][: rank == 0], **({"target": y} if rank == ranks - 1 else {}))

@@ -128,14 +128,17 @@ def test_all_ranks_train_the_model_of_rank_0(comm, fit, options):
 
 
 def test_written_buffers_are_those_of_rank_0_before_each_step(comm, fit, monkeypatch):
-    net, seen = Stateful(comm.rank), []
+    net = Stateful(comm.rank)
+    seen = []
     before_step(monkeypatch, 3, lambda run: seen.extend(comm.allgather_object(state_of(net))))
     fit(net)
     assert seen == [seen[0]] * comm.size
 
 
 def test_a_checkpoint_brings_the_state_to_a_new_module_and_other_ranks(comm, fit):
-    whole, first, resumed = Stateful(0), Stateful(0), Stateful(50 + comm.rank)
+    whole = Stateful(0)
+    first = Stateful(0)
+    resumed = Stateful(50 + comm.rank)
     expected = fit(whole, "whole")
     fit(first, steps=4)
     continued = fit(resumed, resume="auto")
@@ -155,7 +158,8 @@ def test_a_checkpoint_brings_the_state_to_a_new_module_and_other_ranks(comm, fit
 
 
 def test_results_bring_the_state_along(comm, fit, tmp_path):
-    seeds, built = itertools.count(10 * comm.rank), []
+    seeds = itertools.count(10 * comm.rank)
+    built = []
 
     def build():
         built.append(Stateful(next(seeds)))
@@ -231,7 +235,9 @@ def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
     plan, dataset = resolve.draft(dataclasses.replace(parser.from_values(values), **values), comm, comm.size)
     options = plan.record.options
     old = new_replica(options, dataset, comm)
-    net, x, target = built[-1], X[comm.rank :: comm.size], DATA[1][comm.rank :: comm.size]
+    net = built[-1]
+    x = X[comm.rank :: comm.size]
+    target = DATA[1][comm.rank :: comm.size]
     step.train_step(old, x, target, len(X), 0, 0.1)
     expected = state_of(net)
     old.undo.save(1, old.persistent())
@@ -267,7 +273,8 @@ def test_a_private_run_stores_nothing_that_its_passes_write(comm, fit):
 
 @pytest.mark.parametrize("every", [1, 5])
 def test_the_guard_takes_no_write_for_damage(comm, fit, three, every):
-    guarded, plain = Stateful(comm.rank), Stateful(comm.rank)
+    guarded = Stateful(comm.rank)
+    plain = Stateful(comm.rank)
     trained = fit(guarded, guard=True, guard_every=every)
     assert trained.summary["guard"]["corruptions"] == []
     np.testing.assert_allclose(trained.scores(X), fit(plain, "plain").scores(X), atol=1e-4)
@@ -296,7 +303,8 @@ def test_a_dropped_rank_gets_the_state_of_the_others(comm, fit, three, monkeypat
 
 
 def test_a_rank_with_wrong_samples_does_not_spoil_written_buffers(comm, fit, three, monkeypatch):
-    net, batch_of = Stateful(comm.rank), step_functions.batch_of
+    net = Stateful(comm.rank)
+    batch_of = step_functions.batch_of
 
     def spoiled(*arguments):
         x, target, samples = batch_of(*arguments)
@@ -374,7 +382,8 @@ def test_extra_state_that_cannot_be_set_is_named():
 
 
 def test_a_buffer_takes_the_shape_of_its_stored_value():
-    grown, new = torch.nn.Linear(2, 2), torch.nn.Linear(2, 2)
+    grown = torch.nn.Linear(2, 2)
+    new = torch.nn.Linear(2, 2)
     grown.register_buffer("queue", torch.arange(5.0))
     new.register_buffer("queue", torch.zeros(2))
     source, target = (hpcai.torch.module_state.access({"module": net}) for net in (grown, new))

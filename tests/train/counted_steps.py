@@ -12,8 +12,10 @@ from hpcai.train.options import parser
 from tests import device
 
 device.library("cupy")
-step, synchronize = loop._step, streams.synchronize
-calls, own_waits = [], []
+step = loop._step
+synchronize = streams.synchronize
+calls = []
+own_waits = []
 
 
 def counted_step(run):
@@ -31,8 +33,10 @@ def counted_synchronize(work, transport, activity, *more):
 
 
 if __name__ == "__main__":
-    loop._step, streams.synchronize = counted_step, counted_synchronize
-    comm, options = hpcai.init(), parser.parse(sys.argv[1:])
+    loop._step = counted_step
+    streams.synchronize = counted_synchronize
+    comm = hpcai.init()
+    options = parser.parse(sys.argv[1:])
     loop.fit(options, comm)
     counts = {"calls": [call[1:] for call in calls], "own_waits": own_waits[3:5]}
     Path(options.run_dir, f"calls.{comm.rank}.json").write_text(json.dumps(counts))

@@ -63,7 +63,8 @@ def outcome(ranks: int, flags: str, folder: Path) -> dict[str, Any]:
         threads.run(ranks, lambda comm: fit(options, comm))
     newest = resume.newest(folder / "run")
     assert newest is not None
-    arrays, digest = format.read(newest)[1].arrays, hashlib.sha256()
+    arrays = format.read(newest)[1].arrays
+    digest = hashlib.sha256()
     for name in sorted(arrays):
         digest.update(f"{name} {arrays[name].dtype} {arrays[name].shape}".encode() + np.ascontiguousarray(arrays[name]).tobytes())
     lines = (folder / "run" / "metrics.jsonl").read_text().splitlines()

@@ -23,7 +23,8 @@ class Rows:
     classes = 3
 
     def __init__(self, x, y):
-        self.x, self.y = x, y
+        self.x = x
+        self.y = y
 
     def __len__(self):
         return len(self.x)

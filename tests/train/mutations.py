@@ -25,7 +25,8 @@ from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from tests.nodes import on_nodes
 
-LARGEST_BYTES, LONGEST_S = 100 << 20, 1.0
+LARGEST_BYTES = 100 << 20
+LONGEST_S = 1.0
 
 RAW = {
     "1e400": "1e400",
@@ -125,7 +126,9 @@ def other(rng, fields, path=None):
     inner = fields
     for key in path[:-1]:
         inner = inner[key]
-    key, how, raw = path[-1], rng.randrange(10), '"@"'
+    key = path[-1]
+    how = rng.randrange(10)
+    raw = '"@"'
     words = f"{'.'.join(map(str, path))} "
     if how == 0:
         del inner[key]
@@ -133,7 +136,8 @@ def other(rng, fields, path=None):
     elif how == 1:
         name, raw = rng.choice(list(RAW.items()))
         inner[key] = "@"
-        raw, words = RAW[name], words + name
+        raw = RAW[name]
+        words = words + name
     elif how == 2 and isinstance(inner, dict):
         inner[key] = {"@": [inner[key]] * 2}  # becomes two fields of one name
         text = json.dumps(fields)[:-1]
@@ -235,7 +239,8 @@ def shard(rng, folder):
 def lying(rng, folder):
     """A shard's header says something else, and the manifest has its checksum."""
     shard = rng.choice(sorted(folder.glob("*.safetensors")))
-    raw, fields = shard.read_bytes(), json.loads(text_of(folder) + "}")
+    raw = shard.read_bytes()
+    fields = json.loads(text_of(folder) + "}")
     about = next(entry for entry in fields["shards"] if entry["file"] == shard.name)
     end = about["header"][0]
     ways = {

@@ -26,8 +26,11 @@ from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
 from tests.command import MPIRUN, children, environment
 
-LIMIT_S, LONGEST_OFFSET_S, LONGEST_LIFE_S = 150, 1.0, 3.0
-STEPS, HELD_S = 100, 100.0
+LIMIT_S = 150
+LONGEST_OFFSET_S = 1.0
+LONGEST_LIFE_S = 3.0
+STEPS = 100
+HELD_S = 100.0
 
 FLAGS = ["--hidden", "8", "--batch", "64", "--steps", str(STEPS), "--checkpoint-steps", "20"]
 
@@ -77,14 +80,19 @@ def end(process, program):
 
 def attempt_pairs(folder, pairs, seed, limit_s=float("inf")):
     """Make so many pairs in that folder, or fewer within the time."""
-    rng, wrong, killed, pair_count, began = random.Random(seed), [], 0, 0, time.monotonic()
+    rng = random.Random(seed)
+    wrong = []
+    killed = 0
+    pair_count = 0
+    began = time.monotonic()
     program = folder / "held_run.py"
     program.write_text(PROGRAM.format(held=HELD_S))
     chosen = parse([*FLAGS, "--steps", "20", "--run-dir", str(folder / "earlier")])
     with open(os.devnull, "w") as quiet, contextlib.redirect_stdout(quiet), contextlib.redirect_stderr(quiet):
         threads.run(1, lambda comm: fit(chosen, comm))
     for pair_count in range(1, pairs + 1):
-        ranks, kill = 1 + pair_count % 2, rng.random() < 1 / 3
+        ranks = 1 + pair_count % 2
+        kill = rng.random() < 1 / 3
         verdict = attempt(rng, folder, program, ranks, kill)
         killed += kill
         if verdict:
@@ -97,7 +105,8 @@ def attempt_pairs(folder, pairs, seed, limit_s=float("inf")):
 
 def attempt(rng, folder, program, ranks, kill):
     """One pair, and if it is killed a run after it; returns what was wrong."""
-    run, until = folder / "run", folder / "until"
+    run = folder / "run"
+    until = folder / "until"
     until.unlink(missing_ok=True)
     for name in ("run", "other", "shared"):
         shutil.rmtree(folder / name, ignore_errors=True)

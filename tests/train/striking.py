@@ -102,7 +102,8 @@ if __name__ == "__main__":
         begun["at"] = at
         return batch_of(data, options, replica, at, rows)
 
-    take, follow = Server.take, ServerMirror._follow
+    take = Server.take
+    follow = ServerMirror._follow
 
     def note_word(original):
         def noted(side, *arguments):

@@ -134,7 +134,8 @@ def test_parameters_begin_as_rank_0_has_them(tmp_path):
         model.parameters["bias"] = model.parameters["bias"] + rank
         return {"model": model}
 
-    ours, alone = of_each_rank(tmp_path, make), trained(tmp_path, 3, mine.Program, run="alike")
+    ours = of_each_rank(tmp_path, make)
+    alone = trained(tmp_path, 3, mine.Program, run="alike")
     for program in ours:
         for name, array in program.parameters.items():
             np.testing.assert_array_equal(array, alone[0].parameters[name])
@@ -370,7 +371,8 @@ def test_events_arrive_in_order_on_rank_0(tmp_path):
         def close(self):
             events.append(("close", None, None))
 
-    steps, epochs = [], []
+    steps = []
+    epochs = []
     trained(tmp_path, 3, steps=10, sinks=[Sink()], after_step=steps.append, after_epoch=epochs.append)
     kinds = [kind for kind, _, _ in events]
     assert {"checkpoint", "ranks"} <= set(kinds), "these come when they are due"

@@ -38,7 +38,8 @@ def test_a_gradient_that_is_not_finite_in_the_last_step_is_an_error(tmp_path, ca
 
     def run_until(folder, last):
         """The number of gradients that this rank computed, and the errors of all. last: which one is spoilt."""
-        computed, raised = [], []
+        computed = []
+        raised = []
 
         class Spoilt(Nearest):
             def loss_and_gradients(self, parameters, x, target):

@@ -33,7 +33,8 @@ class Watcher:
     parameters = {"w": np.zeros(2)}
 
     def __init__(self):
-        self.losses_of, self.tested_on = [], []
+        self.losses_of = []
+        self.tested_on = []
 
     def predict(self, p, x):
         self.tested_on += list(np.rint((x + 1) * 127.5).astype(np.uint8))
@@ -50,7 +51,8 @@ def test_the_model_trains_on_the_transformed_images_and_is_tested_on_the_plain_o
     def arranged(x):
         return np.ascontiguousarray(np.moveaxis(x, 3, 1)) if layout == "first" else x
 
-    model, data = Watcher(), (arranged(X[:30]), Y[:30], arranged(X[30:]), Y[30:])
+    model = Watcher()
+    data = (arranged(X[:30]), Y[:30], arranged(X[30:]), Y[30:])
     fit(tmp_path, model=model, data=data, augment=WORDS, seed=7, image_channels=layout)
     steps = [transforms.crop(padding=2), transforms.flip(), transforms.erase(2)]
     for epoch, seen in enumerate((model.losses_of[-80:-50], model.losses_of[-40:-10])):  # 30 for training, then 10 for testing

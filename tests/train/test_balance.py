@@ -26,11 +26,15 @@ def ratios(speed_of, steps, noise, seed):
 
     Times vary log-normally by `noise`, and one step in 50 takes five times as long.
     """
-    rng, ranks, slowdowns, changed = random.Random(seed), len(speed_of(0)), [], []
+    rng = random.Random(seed)
+    ranks = len(speed_of(0))
+    slowdowns = []
+    changed = []
     each = (1 - FIXED) * ranks / UNITS
     balances = [Balance(rank, ranks, UNITS, UNITS) for rank in range(ranks)]
     for step in range(steps):
-        speeds, shares = speed_of(step), balances[0].shares
+        speeds = speed_of(step)
+        shares = balances[0].shares
         timings = [balance.timings(step) for balance in balances]
         for speed, share, balance in zip(speeds, shares, balances, strict=True):
             of_samples = share * each / speed * rng.lognormvariate(0, noise) * (5 if rng.random() < 0.02 else 1)
@@ -66,7 +70,8 @@ def test_a_rank_that_becomes_slower_or_faster_is_followed():
 def test_the_division_is_optimal():
     rng = random.Random(0)
     for _ in range(100):
-        ranks, units = rng.randint(1, 4), rng.randint(4, 9)
+        ranks = rng.randint(1, 4)
+        units = rng.randint(4, 9)
         times = [[rng.choice((0.5, 1, 1.5, 3)) for _ in range(ranks)], [rng.choice((0, 0, 1, 5)) for _ in range(ranks)]]
         optimum = optimal_shares(units, *times)
         possible = [some for some in itertools.product(range(1, units + 1), repeat=ranks) if sum(some) == units]

@@ -104,10 +104,12 @@ def test_one_node_ignores_the_tuning(tmp_path, monkeypatch, overlap, nbytes):
 @pytest.mark.slow
 def test_the_calling_thread_reduces_only_the_last_bucket(tmp_path, tune):
     tune(ETHERNET)
-    chosen, dataset = options(tmp_path, *TWO_LAYERS), sources.load("digits")
+    chosen = options(tmp_path, *TWO_LAYERS)
+    dataset = sources.load("digits")
 
     def program(comm):
-        replica, callers = new_replica(chosen, dataset, comm), []
+        replica = new_replica(chosen, dataset, comm)
+        callers = []
         filled = replica.strategy.filled
         replica.strategy = replica.strategy._replace(
             filled=lambda state, i: callers.append(threading.current_thread()) or filled(state, i)
@@ -158,7 +160,8 @@ def test_a_checkpoint_without_a_size_resumes_with_the_released_one(tmp_path, tun
 
 def test_a_recovery_keeps_the_size_also_on_ranks_that_join(tmp_path, tune):
     tune(FABRIC)
-    chosen, dataset = options(tmp_path, "--model", "softmax"), sources.load("digits")
+    chosen = options(tmp_path, "--model", "softmax")
+    dataset = sources.load("digits")
 
     def program(comm):
         before = comm.split(0 if comm.rank < 2 else None)

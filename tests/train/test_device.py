@@ -85,7 +85,8 @@ def test_losses_are_those_of_the_cpu(tmp_path, name, monkeypatch, cupy):
 @pytest.fixture
 def copied(monkeypatch, cupy):
     """For each step of each rank, what was copied between host and device: (way, bytes)."""
-    steps, step = [], loop._step
+    steps = []
+    step = loop._step
 
     def counted(run):
         with device.copies() as transfers:
@@ -132,7 +133,8 @@ def test_a_run_resumes_on_the_device_and_back_on_the_cpu(tmp_path):
 
 @device.only_standin
 def test_auto_takes_gpus_only_where_every_rank_has_one(tmp_path, monkeypatch):
-    gpu, here = placement.device.gpu, run(tmp_path, "--model softmax", 2, "cpu")
+    gpu = placement.device.gpu
+    here = run(tmp_path, "--model softmax", 2, "cpu")
 
     def of_the_first_rank(rank):
         if rank:
@@ -244,7 +246,8 @@ def test_a_machine_on_which_a_run_is_not_possible_is_one_line_and_exit_code_2(tm
 
 @device.only_standin
 def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_works(tmp_path, monkeypatch):
-    broken, out = tmp_path / "broken", tmp_path / "run"
+    broken = tmp_path / "broken"
+    out = tmp_path / "run"
     broken.mkdir()
     (broken / "cupy.py").write_text("raise ImportError('libcudart.so.13: no such file')")
     command = [sys.executable, "-m", "hpcai.train", "--model", "softmax", "--run-dir", out, "--device", "cuda"]

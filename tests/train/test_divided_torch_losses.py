@@ -72,13 +72,15 @@ def test_the_loss_of_a_text_is_the_mean_over_tokens(tmp_path):
     class Bytes(torch.nn.Module):
         def __init__(self):
             super().__init__()
-            self.embedding, self.output = torch.nn.Embedding(256, 4), torch.nn.Linear(4, 256)
+            self.embedding = torch.nn.Embedding(256, 4)
+            self.output = torch.nn.Linear(4, 256)
 
         def forward(self, x):
             return self.output(self.embedding(x))
 
     net = module(net=Bytes())
-    data, common = f"text:{tmp_path / 'text'}", {"context": 8, "batch": 12, "dtype": "f32", "lr": 1e-9}
+    data = f"text:{tmp_path / 'text'}"
+    common = {"context": 8, "batch": 12, "dtype": "f32", "lr": 1e-9}
     runs = [trained(tmp_path, net, ranks, data, **common).history[0] for ranks in (1, 3)]
     assert runs[0]["loss"] == pytest.approx(np.log(256), abs=0.5)
     assert runs[1]["loss"] == pytest.approx(runs[0]["loss"], rel=1e-5)

@@ -24,11 +24,13 @@ PER_EPOCH = 5  # 1,150 of 1,438 samples
 
 def textbook(values, patience, rising=False):
     """Where early stopping ends, as ten lines have it: (epochs, best epoch)."""
-    best_value, best_at = None, 0
+    best_value = None
+    best_at = 0
     for at, value in enumerate(values, 1):
         better = value == value and (best_value is None or (value > best_value if rising else value < best_value))
         if better:
-            best_value, best_at = value, at
+            best_value = value
+            best_at = at
         if at - best_at >= patience:
             return at, best_at
     return len(values), best_at
@@ -186,7 +188,8 @@ def kept(folder):
 
 def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkeypatch, capsys):
     """Losses fall, so every epoch is the best; the third one's checkpoint fails, and those behind it are no better."""
-    write, steps = LocalStore.write, [PER_EPOCH * epoch for epoch in range(1, 7)]
+    write = LocalStore.write
+    steps = [PER_EPOCH * epoch for epoch in range(1, 7)]
     figures = dict(zip(steps, (0.5, 0.4, 0.3, 0.6, 0.7, 0.8), strict=True))
 
     def failing(place, name, file, content):
@@ -209,7 +212,8 @@ def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkey
 
 
 def test_the_former_best_goes_only_when_the_next_is_durable(tmp_path, monkeypatch):
-    commit, seen = LocalStore.commit, []
+    commit = LocalStore.commit
+    seen = []
 
     def watched(place, name, manifest, superseded=()):
         seen.append((name, list(superseded)))
@@ -230,7 +234,8 @@ def test_a_best_checkpoint_that_is_not_there_is_not_named(tmp_path, how, monkeyp
     figures = iter((0.1, 0.5, 0.6, 0.7))
     record = Progress.record
     monkeypatch.setattr(Progress, "record", lambda self, metrics: record(self, metrics) | {"validation_loss": next(figures)})
-    keep, other = ["--keep-best", "validation_loss"], how == "another folder"
+    keep = ["--keep-best", "validation_loss"]
+    other = how == "another folder"
     flags = [*FLAGS, "--keep-checkpoints", "1"]
     train(1, options(tmp_path, *flags, *(keep if other else ["--patience", "9"]), "--epochs", "3"))
     again = ["--resume", str(tmp_path / "run"), *flags, *keep, "--epochs", "4"]

@@ -13,7 +13,8 @@ from hpcai import optim
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-SAMPLES, STEPS = 24, 7
+SAMPLES = 24
+STEPS = 7
 X = np.random.default_rng(0).normal(1, 2, (SAMPLES, 6)).astype(np.float32).astype(float)  # data are kept in f32
 BEGIN = {"matrix": np.arange(4.0).reshape(2, 2) - 1, "vector": np.array([2.0, -3.0])}
 
@@ -74,7 +75,9 @@ def lamb(p, g, state, lr, decay=0.01):
 
 def expected(update, rates, clip=math.inf, factor=1.0, **more):
     """The parameters after a step with each of these learning rates."""
-    parameters, states, mean = dict(BEGIN), {name: {} for name in BEGIN}, X.mean(0)
+    parameters = dict(BEGIN)
+    states = {name: {} for name in BEGIN}
+    mean = X.mean(0)
     for lr in rates:
         optimum = {"matrix": mean[:4].reshape(2, 2), "vector": mean[4:]}
         grads = {name: factor * (p - optimum[name]) for name, p in parameters.items()}
@@ -191,7 +194,8 @@ GELU = {
 @pytest.mark.parametrize("activation", ["relu", "gelu"])
 def test_an_mlp_has_its_widths_and_activation(tmp_path, activation):
     run = hpcai.fit("mlp", "digits", steps=9, lr=0.02, hidden=(7, 5), activation=activation, dtype="f64", run_dir=str(tmp_path))
-    p, y = run.parameters, np.random.default_rng(0).integers(0, 17, (9, 64)).astype(float)
+    p = run.parameters
+    y = np.random.default_rng(0).integers(0, 17, (9, 64)).astype(float)
     assert [value.shape for value in p.values()] == [(64, 7), (7,), (7, 5), (5,), (5, 10), (10,)]
     x = y * run.data.scale + run.data.shift
     for i in (1, 2, 3):
@@ -213,7 +217,9 @@ def gpt_scores(p, ids, layers=1, heads=2, norm="layer", tied=False, gelu="exact"
     y = p["embedding.token"][ids] + p["embedding.position"]
     for i in range(1, layers + 1):
         name = f"block{i}/attention"
-        x, weight, out = normed(y, f"{name}/norm"), p[f"{name}/qkv.weight"], 0
+        x = normed(y, f"{name}/norm")
+        weight = p[f"{name}/qkv.weight"]
+        out = 0
         for head in range(heads):
             q, k, v = (x @ weight[block, head].T + p[f"{name}/qkv.bias"][block, head] for block in range(3))
             d = weight.shape[2]
@@ -247,7 +253,8 @@ def test_a_gpt_is_what_its_options_describe(tmp_path, case):
     (tmp_path / "t.txt").write_bytes(bytes(np.random.default_rng(0).integers(97, 123, 900, np.uint8)))
     settings = {"layers": 1, "width": 16, "heads": 2, "context": 8, "batch": 8, "steps": 12, "lr": 0.05, "dtype": "f64"}
     run = hpcai.fit("gpt", f"text:{tmp_path / 't.txt'}", run_dir=str(tmp_path / "run"), **settings | options)
-    p, ids = run.parameters, np.random.default_rng(1).integers(97, 123, (3, 8))
+    p = run.parameters
+    ids = np.random.default_rng(1).integers(97, 123, (3, 8))
     heads = options.get("heads", 2)
     assert p["block1/attention/qkv.weight"].shape == (3, heads, options.get("head_width", 16 // heads), 16)
     assert p["block1/hidden/up.weight"].shape == (options.get("hidden_width", 64), 16)
@@ -262,7 +269,8 @@ def test_dropout_drops_its_fraction_only_in_training(tmp_path):
     settings = {"layers": 1, "width": 16, "heads": 2, "context": 8, "batch": 8, "steps": 3, "lr": 1e-12}
     outcomes = {}
     for rate, seed in ((0.0, 0), (0.9, 0), (0.9, 1)):
-        steps, folder = [], str(tmp_path / f"{rate} {seed}")
+        steps = []
+        folder = str(tmp_path / f"{rate} {seed}")
         run = hpcai.fit("gpt", f"text:{tmp_path / 't.txt'}", run_dir=folder, dropout=rate, after_step=steps.append, **settings)
         outcomes[rate, seed] = [record["loss"] for record in steps], run.summary["test_loss"]
     assert outcomes[0.0, 0][1] == outcomes[0.9, 0][1]
@@ -334,7 +342,8 @@ def test_each_output_lies_where_its_option_says(tmp_path, capsys):
     from tests.monitor.test_tensorboard import records
 
     (tmp_path / "t.txt").write_bytes(b"ab" * 600)
-    steps, folder = [], tmp_path / "run"
+    steps = []
+    folder = tmp_path / "run"
     run = hpcai.fit(
         "gpt",
         f"text:{tmp_path / 't.txt'}",

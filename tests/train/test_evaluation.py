@@ -19,7 +19,8 @@ from tests.train.test_loop import options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-CLASSES, BATCH = 500, 50
+CLASSES = 500
+BATCH = 50
 
 
 def peak(call):
@@ -44,7 +45,8 @@ def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     x = np.arange(12 * CLASSES, dtype=np.float32).reshape(-1, 1)
     np.savez(tmp_path / "many.npz", x=x, y=np.arange(len(x)) % CLASSES)
     chosen = options(tmp_path, "--data", f"npz:{tmp_path / 'many.npz'}", "--model", "softmax", "--task", "classification")
-    dataset, comm = planned.load_local(chosen), threads.alone()
+    dataset = planned.load_local(chosen)
+    comm = threads.alone()
     replica = new_replica(chosen, dataset, comm)
     epoch.evaluate(replica, dataset)
     assert dataset.test_samples == 24 * BATCH

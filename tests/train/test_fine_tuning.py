@@ -84,7 +84,8 @@ def test_ranks_do_not_change_the_result(tmp_path, alone, ranks, more):
 def test_a_run_resumes_on_other_ranks(tmp_path, alone):
     options = alone[0] | {"lr_schedule": "constant", "resume": "auto"}
     fit(tmp_path / "parts", options | {"steps": 2, "mesh": "tp=2"}, 2)
-    parts, whole = fit(tmp_path / "parts", options | {"zero": 2}, 2), fit(tmp_path / "whole", options)
+    parts = fit(tmp_path / "parts", options | {"zero": 2}, 2)
+    whole = fit(tmp_path / "whole", options)
     assert_close(arrays(parts.checkpoint), arrays(whole.checkpoint), 1e-8)
     assert parts.summary["initial_test_loss"] == pytest.approx(whole.summary["initial_test_loss"])
 
@@ -103,7 +104,8 @@ def test_adapters_learn_with_strategies_and_compression(tmp_path, base, more):
 
 def test_only_the_targets_change_and_by_a_low_rank(tmp_path, base):
     run = fit(tmp_path, base | SHORT | {"lora_rank": 2, "lora_targets": "qkv,block2/*/down", "weight_decay": 0.1})
-    before, after = arrays(base["weights"]), run.parameters
+    before = arrays(base["weights"])
+    after = run.parameters
     changes = {name: after[name] - array for name, array in before.items() if not np.array_equal(after[name], array)}
     assert sorted(changes) == ["block1/attention/qkv.weight", "block2/attention/qkv.weight", "block2/hidden/down.weight"]
     assert {np.linalg.matrix_rank(change.reshape(-1, 16), 1e-10) for change in changes.values()} == {2}
@@ -131,7 +133,8 @@ def test_a_restored_model_is_merged_on_any_mesh(alone):
 def test_the_loss_is_the_mean_over_the_answers_of_conversations_taken_alone(tmp_path, base):
     path = tmp_path / "same.jsonl"
     path.write_text('{"prompt": "q", "completion": "abc"}\n' * 40)
-    text, predictor = b"User:\nq\nAssistant:\nabc\n", restore(base["weights"]).predictor
+    text = b"User:\nq\nAssistant:\nabc\n"
+    predictor = restore(base["weights"]).predictor
     (scores,) = predictor.scores(np.frombuffer(text.ljust(64), np.uint8).astype(np.int64)[None])
     losses = [np.log(np.exp(scores[i - 1]).sum()) - scores[i - 1, text[i]] for i in range(len(text) - 4, len(text))]
     run = fit(tmp_path / "run", base | {"data": f"chat:{path}", "steps": 1})

@@ -12,7 +12,8 @@ RECORD = json.loads(golden.RECORD.read_text())
 
 @pytest.mark.parametrize("name", golden.CONFIGURATIONS)
 def test_training_matches_the_record(tmp_path, name):
-    actual, recorded = golden.outcome(*golden.CONFIGURATIONS[name], tmp_path), RECORD["outcomes"][name]
+    actual = golden.outcome(*golden.CONFIGURATIONS[name], tmp_path)
+    recorded = RECORD["outcomes"][name]
     assert actual["losses"] == pytest.approx(recorded["losses"], rel=1e-3)
     if golden.machine() == RECORD["machine"]:
         assert actual == recorded

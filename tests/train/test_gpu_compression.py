@@ -26,7 +26,8 @@ def trained(comm, folder, name, device_name):
     flags = f"--model mlp --hidden 16 --batch 32 --steps {STEPS} --compress {name} --device {device_name}".split()
     if name not in ("none", "reproducible"):
         flags += ["--compress-smallest", "1"]
-    step, steps = loop._step, []
+    step = loop._step
+    steps = []
 
     def counted(run):
         with device.calls() as calls:
@@ -45,7 +46,8 @@ def reduced(comm, name, xp):
     """Return the means, residuals and states of two reductions."""
     gradients = device.on(xp, list(np.random.default_rng(comm.rank).standard_normal((2, 1210), np.float32)))
     reducer = by_name(name, comm.size)
-    state, seen = reducer.init(gradients[0]), []
+    state = reducer.init(gradients[0])
+    seen = []
     for x in gradients:
         result = reducer.reduce(x, comm, state)
         state = result.state

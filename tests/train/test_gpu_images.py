@@ -19,7 +19,8 @@ MODELS = {"resnet": ("--model resnet --channels 4,8,16 --blocks 3", 400), "cnn":
 def run(tmp_path, flags, name):
     """Train four steps, and return their losses and norms."""
     rng = np.random.default_rng(0)
-    x, y = rng.normal(size=(18, 12, 10, 3)).astype(np.float32), np.arange(18) % 2
+    x = rng.normal(size=(18, 12, 10, 3)).astype(np.float32)
+    y = np.arange(18) % 2
     np.savez(tmp_path / "images.npz", x_train=x[2:], y_train=y[2:], x_test=x[:2], y_test=y[:2])
     flags += f" --data npz:{tmp_path}/images.npz --batch 2 --steps 4 --optimizer sgd --lr 0.001"
     train(1, options(tmp_path, *flags.split(), run=name))
@@ -30,7 +31,8 @@ def run(tmp_path, flags, name):
 def third_step(tmp_path, flags, name):
     """Return the calls of the third step on a GPU, and what `run` returns."""
     device.library("cupy")
-    step, steps = loop._step, []
+    step = loop._step
+    steps = []
 
     def recorded(run):
         with device.calls() as calls:

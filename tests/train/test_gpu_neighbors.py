@@ -27,7 +27,8 @@ def cupy():
 @device.only_standin
 def test_evaluation_leaves_a_language_model_s_logits_on_the_gpu(cupy):
     model = nn.sequential("head", nn.unembedding("head", 1000, 4), loss=nn.token_cross_entropy(tokens=1000))
-    logits, target = cupy.asarray(np.zeros((8, 1000), np.float32)), cupy.asarray(np.zeros((2, 4), np.int64))
+    logits = cupy.asarray(np.zeros((8, 1000), np.float32))
+    target = cupy.asarray(np.zeros((2, 4), np.int64))
     with device.copies() as transfers:
         MetricAccumulator(model, 1000, context=4).add(logits, target)
     assert sum(transfer.nbytes for transfer in transfers) <= target.nbytes
@@ -52,7 +53,8 @@ def test_robust_and_verified_reductions_have_the_bits_of_the_cpu(cupy, name):
 
 def test_embeddings_take_ids_and_gradients_on_a_gpu(cupy):
     def program(comm):
-        tables, ids = Embeddings({"user": (10, 2)}, std=0, comm=comm), {"user": cupy.asarray([7])}
+        tables = Embeddings({"user": (10, 2)}, std=0, comm=comm)
+        ids = {"user": cupy.asarray([7])}
         tables.update(ids, {"user": cupy.asarray([[1.0, -2.0]])}, lr=0.5)
         return tables.lookup(ids)["user"].tolist()
 
@@ -61,7 +63,8 @@ def test_embeddings_take_ids_and_gradients_on_a_gpu(cupy):
 
 def test_a_gpu_run_is_reproduced_and_another_device_is_named(cupy, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    registry, comm = Registry("models"), threads.alone()
+    registry = Registry("models")
+    comm = threads.alone()
     trained = hpcai.fit("softmax", "digits", comm, run_dir="run", steps=2, device="cuda")
     changes.register(registry, "softmax", trained.checkpoint)
     again = reproduce(registry, "softmax", comm)

@@ -72,7 +72,8 @@ def test_a_resume_on_other_ranks_equals_the_undisturbed_run_bitwise(tmp_path):
 
 def test_gradients_that_jump_are_computed_again_and_not_cut_off(tmp_path, monkeypatch):
     """One step's gradient is 2**40 times larger: the unit of the step before would overflow."""
-    plain, count = models.backward, [0]
+    plain = models.backward
+    count = [0]
 
     def jumping(model, params, grads, caches, dy, *filled):
         count[0] += 1

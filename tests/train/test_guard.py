@@ -55,7 +55,8 @@ def test_random_flips_are_found_in_time_and_their_rank_is_named(clean, kind):
 
 def test_the_error_names_rank_host_array_and_a_checkpoint_from_before_the_flip(tmp_path, clean):
     options = {"run_dir": str(tmp_path), "checkpoint_steps": 3, "guard_every": 1000}
-    error, host = found(Flip("optimizer", 0, 8, 20), **options), socket.gethostname()
+    error = found(Flip("optimizer", 0, 8, 20), **options)
+    host = socket.gethostname()
     assert (error.exit_code, error.ranks, error.hosts, error.certain) == (85, (0,), (host,), True)
     for part in (f"on rank 0 (host {host}", "optimizer.mean", "step 9;", "step-000000006", f"--exclude={host}"):
         assert part in str(error)

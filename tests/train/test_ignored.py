@@ -122,7 +122,8 @@ def test_every_option_is_in_one_of_the_tables():
 @pytest.fixture(scope="module")
 def data_files(tmp_path_factory):
     """Data, and a checkpoint to begin with or to learn from."""
-    folder, rng = tmp_path_factory.mktemp("given"), np.random.default_rng(0)
+    folder = tmp_path_factory.mktemp("given")
+    rng = np.random.default_rng(0)
     (folder / "text").write_bytes(bytes(rng.integers(97, 105, 900, np.uint8)))
     rows = (
         f"{a:.3f},{b},{'xyz'[c]},{'big' if a > b / 3 else 'small'}"
@@ -138,10 +139,8 @@ def data_files(tmp_path_factory):
 
 
 def trained(data_files, folder, options):
-    ranks, options = (
-        options.get("ranks", 2),
-        {name: value for name, value in options.items() if name != "ranks" and value is not None},
-    )
+    ranks = options.get("ranks", 2)
+    options = {name: value for name, value in options.items() if name != "ranks" and value is not None}
     if options["model"] in ("gpt", "llama"):
         options["data"] = "text"
     if options["data"] != "digits":

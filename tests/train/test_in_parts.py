@@ -50,7 +50,8 @@ SAME = [
 
 @pytest.mark.parametrize("case", KEPT)
 def test_a_resumed_run_equals_an_uninterrupted_run(tmp_path, data_files, case):  # noqa: F811
-    options, done = dict(KEPT[case]), 5
+    options = dict(KEPT[case])
+    done = 5
     ranks = options.pop("ranks", 2)
     if options["model"] == "gpt":
         options["data"] = f"text:{data_files / 'text'}"

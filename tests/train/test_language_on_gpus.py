@@ -30,9 +30,11 @@ def architecture(**settings):
     return "--architecture " + json.dumps(settings, separators=(",", ":"))
 
 
-TEXT, CHAT = "--data text:t.txt", "--data chat:c.jsonl"
+TEXT = "--data text:t.txt"
+CHAT = "--data chat:c.jsonl"
 SMALL = "--layers 2 --width 16 --heads 4 --batch 2 --optimizer sgd --lr 0.5"
-LLAMA, GPT = f"--model llama --kv-heads 2 --hidden-width 12 {SMALL}", f"--model gpt {SMALL}"
+LLAMA = f"--model llama --kv-heads 2 --hidden-width 12 {SMALL}"
+GPT = f"--model gpt {SMALL}"
 VARIANT = f"{LLAMA} {architecture(**EVERYTHING, gelu=True, score_cap=0.5)}"
 RUNS = {
     "all settings": (1, f"{VARIANT} {TEXT} --context 8"),
@@ -81,7 +83,8 @@ class Counted(BaseException):
 
 def calls_of_a_step(flags):
     """Return the number of calls of each kind in a run's second step, when caches are filled. No kernel runs."""
-    step, made = loop._step, []
+    step = loop._step
+    made = []
 
     def counted(run):
         with device.calls(dry=True) as calls:
@@ -125,7 +128,8 @@ def test_conversations_add_no_kernel_or_wait_for_a_layer_or_a_micro_batch(model)
 def test_lora_takes_no_more_waits_and_copies_than_full_training(tmp_path):
     options = write_base(tmp_path)
     flags = f"--weights {options['weights']} --data {options['data']} --context 32 --batch 2"
-    full, adapted = calls_of_a_step(flags), calls_of_a_step(f"{flags} --lora-rank 2")
+    full = calls_of_a_step(flags)
+    adapted = calls_of_a_step(f"{flags} --lora-rank 2")
     for kind in ("wait", "to host", "to device"):
         assert adapted[kind] == full[kind], kind
 
@@ -163,7 +167,8 @@ def test_lora_resumes_between_cpu_and_gpu_and_exports_its_adapters(tmp_path):
 
 
 def test_each_gpu_needs_memory_for_the_whole_base_model(tmp_path, monkeypatch):
-    needs, predict = {}, memory_check.predict
+    needs = {}
+    predict = memory_check.predict
 
     def recorded(plan, *more):
         needs[plan.compute.device] = need = predict(plan, *more)

@@ -95,7 +95,8 @@ def test_overlap_is_chosen_where_ranks_span_nodes_and_threads_are_served(tmp_pat
 
 
 def test_a_tail_smaller_than_the_ranks_is_counted_once(tmp_path):
-    x, y = np.random.default_rng(0).normal(size=(29, 6)), np.arange(29) % 3
+    x = np.random.default_rng(0).normal(size=(29, 6))
+    y = np.arange(29) % 3
     np.savez(tmp_path / "d.npz", x_train=x, y_train=y, x_test=x[:2], y_test=y[:2])
     flags = ["--data", f"npz:{tmp_path / 'd.npz'}", "--batch", "7", "--epochs", "2", "--dtype", "f64", "--hidden", "4"]
     losses = [train(ranks, options(tmp_path, *flags, run=str(ranks)))["epoch_losses"] for ranks in (1, 5)]
@@ -152,7 +153,8 @@ def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_p
     assert summary["compression"]["plain_bytes"] > 1.3 * summary["compression"]["sent_bytes"]
     train(3, options(tmp_path, *flags, "--steps", "17", run="cut"))
     train(3, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
-    whole, cut = final(tmp_path, "whole"), final(tmp_path, "cut")
+    whole = final(tmp_path, "whole")
+    cut = final(tmp_path, "cut")
     assert whole["memories"].shape == (3, whole["params"].size)
     assert whole["memories"].any()
     for name, array in whole.items():
@@ -263,8 +265,10 @@ def test_an_error_within_backward_is_what_is_seen_and_the_step_can_be_made_again
 
     def program(comm):
         dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
-        again, failing = new_replica(chosen, dataset, comm), new_replica(chosen, dataset, comm)
-        x, y = dataset.x_train[:10].astype("f4"), dataset.y_train[:10]
+        again = new_replica(chosen, dataset, comm)
+        failing = new_replica(chosen, dataset, comm)
+        x = dataset.x_train[:10].astype("f4")
+        y = dataset.y_train[:10]
         with pytest.raises(type(error) if isinstance(error, Exception) else error):
             train_step(failing, x, y, 20, 0, 0.1)
         comm.barrier()

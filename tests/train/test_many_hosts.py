@@ -47,7 +47,8 @@ def losses(run):
 
 @pytest.mark.parametrize("flags, tolerance", [("--zero 1", 1e-3), ("--compress int8", 2e-2)])
 def test_a_stopped_run_resumes_on_other_hosts_with_the_losses_of_one_process(prefix, tmp_path, flags, tolerance):  # noqa: F811
-    run, log = tmp_path / "run", tmp_path / "errors"
+    run = tmp_path / "run"
+    log = tmp_path / "errors"
     arguments = [*FLAGS, *flags.split(), "--run-dir", run, "--resume", "auto"]
     with job(prefix, tmp_path, HOSTS, PER_HOST, "-m", "hpcai.train", *arguments, "--steps", 10_000) as process:
         wait_for(lambda: process.poll() is not None or any(run.glob("checkpoints/step-*")), limit=900)

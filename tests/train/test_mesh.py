@@ -354,7 +354,8 @@ def test_a_step_at_which_f16s_scale_grows_is_no_shorter(tmp_path, text, monkeypa
 
         return threads.run(1, program)[0]
 
-    usual, growing = moved(1000), moved(1)
+    usual = moved(1000)
+    growing = moved(1)
     assert growing[2] == 2 * usual[2]
     assert growing[:2] == usual[:2]
 

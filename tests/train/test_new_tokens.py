@@ -25,7 +25,11 @@ pytest.importorskip("jinja2")
 tokenizers = pytest.importorskip("tokenizers")
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
-TURN, STOP, KNOWN, UNUSED, VOCABULARY = 256, 257, 258, 259, 272
+TURN = 256
+STOP = 257
+KNOWN = 258
+UNUSED = 259
+VOCABULARY = 272
 TEMPLATE = (
     "{% for m in messages %}<turn>{{ m.role[0] }}<known>{{ m.content }}<stop>{% endfor %}"
     "{% if add_generation_prompt %}<turn>a<known>{% endif %}"
@@ -141,7 +145,8 @@ def test_a_text_trains_the_rows_of_its_tokens_with_the_given_tokenizer(tmp_path)
 
 def test_padding_is_no_occurrence_and_streamed_data_may_have_any_token(tmp_path):
     base = finding.newest(write_base(tmp_path)["weights"])
-    x, y = np.array([[1, STOP, TURN]]), np.array([[STOP, END, IGNORED]])
+    x = np.array([[1, STOP, TURN]])
+    y = np.array([[STOP, END, IGNORED]])
     dataset = Dataset("packed", x, y, x, y, (3,), VOCABULARY, context=3)
     assert new_tokens.find(base, None, dataset) == {STOP: "<stop>"}
     assert list(new_tokens.find(base, None, dataset._replace(samples=((), ())))) == [TURN, STOP, UNUSED]

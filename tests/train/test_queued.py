@@ -59,8 +59,13 @@ def watch_steps(monkeypatch, ranks, first, last):
     """Return what the ranks do in the steps from `first` to `last`, filled in as they run: CUDA's calls, waits for events as
     (thread, activity), and the computing threads.
     """
-    calls, waits, computing = [], [], set()
-    barrier, watching, step, synchronize = threading.Barrier(ranks, timeout=60), [], loop._step, streams.synchronize
+    calls = []
+    waits = []
+    computing = set()
+    barrier = threading.Barrier(ranks, timeout=60)
+    watching = []
+    step = loop._step
+    synchronize = streams.synchronize
 
     def watched_step(run):
         number = run.progress.step + 1
@@ -139,7 +144,9 @@ def test_processes_on_two_nodes_wait_once_and_allocate_nothing(tmp_path, aware):
 
 
 def test_full_buckets_are_reduced_on_another_stream_during_backward_on_one_node(tmp_path, monkeypatch, cupy):
-    reduce_bucket, compute, streams_of = steps.reduce_bucket, steps.forward_and_backward, {"backward": set(), "buckets": set()}
+    reduce_bucket = steps.reduce_bucket
+    compute = steps.forward_and_backward
+    streams_of = {"backward": set(), "buckets": set()}
     left_for_later = []
 
     def reducing(replica, i):
@@ -182,7 +189,8 @@ def test_batches_from_the_host_are_copied_a_step_early_and_give_the_same_losses(
 
 @device.only_standin
 def test_16_bits_add_no_kernel_after_backward(tmp_path, monkeypatch):
-    finish, kernels = queued.QueuedSteps._finish, {}
+    finish = queued.QueuedSteps._finish
+    kernels = {}
 
     def counted(self, step, waiting):
         with device.calls() as calls:
@@ -197,7 +205,8 @@ def test_16_bits_add_no_kernel_after_backward(tmp_path, monkeypatch):
 
 def test_the_times_of_a_step_are_those_between_its_events(tmp_path, monkeypatch, cupy):
     """With a clock on which each event of a step comes 1 ms after the one before."""
-    read, moments = queued.QueuedSteps._read, {}
+    read = queued.QueuedSteps._read
+    moments = {}
 
     def reading(self, step):
         moments.update({id(event): float(i) for i, event in enumerate(step.events)})
@@ -288,7 +297,9 @@ def test_the_step_before_a_broken_batch_is_reported(tmp_path, monkeypatch):
 
 def fail_in_step_3(tmp_path, monkeypatch, ranks, flags, spoiled, name):
     """Spoil the last rank's loss or gradient in step 3. Return each rank's error, and its state before that step and in the end."""
-    before, replicas, current = {}, {}, threading.local()
+    before = {}
+    replicas = {}
+    current = threading.local()
 
     def state(replica):
         buffers = replica.buffers

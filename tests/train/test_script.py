@@ -66,7 +66,8 @@ def test_a_killed_script_resumes(tmp_path, then, undisturbed):
     code, _, err = script(then, tmp_path / "killed", epochs=30, resume="auto", **COMPRESSED)
     assert code == 0, err
     assert "continuing after step" in err
-    whole, killed = hpcai.load(undisturbed), hpcai.load(tmp_path / "killed")
+    whole = hpcai.load(undisturbed)
+    killed = hpcai.load(tmp_path / "killed")
     assert whole.step == killed.step
     for name, array in whole.parameters.items():
         if then == 2:
@@ -92,7 +93,8 @@ def test_a_model_named_on_the_command_line_gives_the_same_result(tmp_path):
 @ulfm
 def test_ranks_that_are_started_later_build_the_model_too(tmp_path):
     """By the functions' names."""
-    launcher, stderr = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"], tmp_path / "stderr"
+    launcher = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"]
+    stderr = tmp_path / "stderr"
     own = ["--model", f"{SCRIPT}:model", "--data", f"{SCRIPT}:data", "--run-dir", str(tmp_path / "run")]
     process = start(3, *own, "--epochs", "100000", "--lr", "0.01", "--elastic", "grow", launcher=launcher, errors=stderr)
     try:

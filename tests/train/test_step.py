@@ -16,7 +16,9 @@ from tests.train.test_loop import options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-BATCH, STEPS, LR = 30, 4, 0.5
+BATCH = 30
+STEPS = 4
+LR = 0.5
 
 
 def norm(replica, gradients, shards):
@@ -30,16 +32,20 @@ def steps(comm, chosen):
     of the change is the same multiple of its gradient.
     """
     dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
-    replica, seen = new_replica(chosen, dataset, comm), []
+    replica = new_replica(chosen, dataset, comm)
+    seen = []
     for step in range(STEPS):
         index = sharding.shard(sharding.global_batch(dataset.train_samples, BATCH, 0, step), comm.rank, comm.size)
         x, target = take(dataset, index, np.empty((len(index), dataset.x_train.shape[-1]), replica.params.dtype))
-        before, scale = replica.params.copy(), getattr(find_state(replica.state, Mixed), "scale", 1.0)
+        before = replica.params.copy()
+        scale = getattr(find_state(replica.state, Mixed), "scale", 1.0)
         reported = train_step(replica, x, target, BATCH, step, LR).grad_norm
-        places, shards = replica.buffers.segments, chosen.zero > 0
+        places = replica.buffers.segments
+        shards = chosen.zero > 0
         gradients = [replica.buffers.grads[place.grads].astype(np.float64) / scale for place in places]
         changes = [(before[place.params].astype(np.float64) - replica.params[place.params]) / LR for place in places]
-        length, moved = norm(replica, gradients, shards), norm(replica, changes, shards)
+        length = norm(replica, gradients, shards)
+        moved = norm(replica, changes, shards)
         parallel = all(np.allclose(c, g * (moved / length), atol=1e-5) for c, g in zip(changes, gradients, strict=True))
         seen.append((length, moved, reported, parallel))
     return seen
@@ -96,7 +102,9 @@ def test_a_micro_batch_knows_the_number_of_its_first_sample(first, n, count, beg
 )
 def test_every_forward_gets_the_number_of_its_first_sample_and_the_step(tmp_path, ranks, flags, monkeypatch):
     """Each sample's first feature is its number in the global batch; 30 in grains of 4 or 8 leave a short one."""
-    chosen, seen, inner = options(tmp_path, "--batch", str(BATCH), "--model", "softmax", *flags.split()), [], models.forward
+    chosen = options(tmp_path, "--batch", str(BATCH), "--model", "softmax", *flags.split())
+    seen = []
+    inner = models.forward
 
     def forward(model, params, caches, x, span=models.ALL, moment=None, target=None, spans=None):
         if moment is not None and len(x):

@@ -57,7 +57,9 @@ def nodes(monkeypatch):
 
 def one_step(chosen, monkeypatch, step=0, losses=None):
     """Return for each of 3 ranks the step's report, its own loss and its count of all-reduces. losses: replace the ranks' own."""
-    dataset, callers, allreduce = sources.load("digits"), [], Communicator.allreduce
+    dataset = sources.load("digits")
+    callers = []
+    allreduce = Communicator.allreduce
     monkeypatch.setattr(
         Communicator, "allreduce", lambda comm, *more, **named: callers.append(comm) or allreduce(comm, *more, **named)
     )
@@ -69,7 +71,8 @@ def one_step(chosen, monkeypatch, step=0, losses=None):
         if losses is not None:
             run = replica.pipeline.run
             replica.pipeline.run = lambda *arguments: (losses[comm.rank], run(*arguments)[1])
-        share, before = slice(5 * comm.rank, 5 * comm.rank + 5), callers.count(comm)
+        share = slice(5 * comm.rank, 5 * comm.rank + 5)
+        before = callers.count(comm)
         report = train_step(replica, dataset.x_train[share].astype(replica.params.dtype), dataset.y_train[share], 15, step, 0.1)
         return report, replica.own_loss, callers.count(comm) - before
 
@@ -123,7 +126,8 @@ def test_elastic_changes_no_bit(tmp_path, nodes, monkeypatch):
 
 
 def test_flat_buffers_between_nodes_begin_at_a_cache_line(tmp_path, nodes):
-    chosen, dataset = options(tmp_path, "--hidden", "16"), sources.load("digits")
+    chosen = options(tmp_path, "--hidden", "16")
+    dataset = sources.load("digits")
     for replica in threads.run(3, lambda comm: new_replica(chosen, dataset, comm)):
         assert replica.params.ctypes.data % 64 == replica.buffers.grads.ctypes.data % 64 == 0
 

@@ -35,7 +35,8 @@ def _in_folder(tmp_path, monkeypatch):
 @pytest.fixture
 def homes():
     rng = np.random.default_rng(0)
-    area, city = rng.uniform(30, 2000, ROWS).round(2), rng.choice(["Bern", "Genève", "Zug", None], ROWS)
+    area = rng.uniform(30, 2000, ROWS).round(2)
+    city = rng.choice(["Bern", "Genève", "Zug", None], ROWS)
     return pd.DataFrame(
         {
             "id": np.arange(ROWS) + 1,
@@ -77,7 +78,8 @@ READING = {"impute": "mean", "columns": {"zip": "category"}}
 @pytest.mark.parametrize("name", WRITERS)
 def test_every_format_gives_the_model_and_the_predictions_of_the_frame(homes, name):
     WRITERS[name](homes, name)
-    expected, trained = fit((homes, "price"), **READING), fit(name, label_column="price", run_dir="file", **READING)
+    expected = fit((homes, "price"), **READING)
+    trained = fit(name, label_column="price", run_dir="file", **READING)
     assert [column["name"] for column in trained.data.encoding["columns"]] == [
         *("area", "new", "sold:year", "sold:month", "sold:weekday", "sold:days", "city", "zip")
     ]
@@ -88,7 +90,8 @@ def test_every_format_gives_the_model_and_the_predictions_of_the_frame(homes, na
 
 
 def test_a_frame_may_come_beside_its_labels_and_with_its_own_test_rows(homes):
-    x, y = homes.drop(columns="price"), homes["price"]
+    x = homes.drop(columns="price")
+    y = homes["price"]
     expected = fit((homes, "price"), **READING).parameters
     for data, more in (((x, y), {}), ((x, y.to_numpy()), {}), (homes, {"label_column": "price"})):
         assert all((array == expected[key]).all() for key, array in fit(data, **READING, **more).parameters.items())
@@ -314,7 +317,8 @@ def test_a_small_table_gets_other_defaults_and_resumes_with_them(homes, capsys):
 
 
 def test_a_run_says_when_an_earlier_epoch_was_better():
-    options, history = EarlyStopping(), [{"test_loss": loss} for loss in (0.5, 0.4, 0.41, 0.6)]
+    options = EarlyStopping()
+    history = [{"test_loss": loss} for loss in (0.5, 0.4, 0.41, 0.6)]
     assert early_stopping.better_epoch(history, options).startswith(
         "epoch 2 was better: test loss 0.4000, now 0.6000; --validation"
     )

@@ -100,7 +100,8 @@ def test_own_layers_and_losses_get_f32_between_layers_of_16_bits(tmp_path):
         (trained,) = threads.run(1, lambda comm: hpcai.fit(model, (x, x[:, 0] > 0.5), comm, run_dir=tmp_path / where, **options))
         return trained.parameters
 
-    on_cpu, on_gpu = parameters("cpu"), parameters("cuda")
+    on_cpu = parameters("cpu")
+    on_gpu = parameters("cuda")
     assert got == {DTYPES["f32"]}
     assert np.abs(on_gpu["gain.gain"] - 1.5).max() > 1e-3
     for key, array in on_cpu.items():
@@ -110,7 +111,8 @@ def test_own_layers_and_losses_get_f32_between_layers_of_16_bits(tmp_path):
 @pytest.fixture
 def steps(monkeypatch):
     """For each step of a run on one rank, its calls."""
-    recorded, step = [], loop._step
+    recorded = []
+    step = loop._step
 
     def counted(run):
         with device.calls() as calls:
@@ -125,9 +127,12 @@ def counts(calls, kind):
     return collections.Counter(call.name for call in calls if call.kind == kind)
 
 
-BF16, BF16_TO_F32 = "a=14 b=14 c=14 compute=68", "a=14 b=14 c=0 compute=68"
-F16, F16_TO_F32 = "a=2 b=2 c=2 compute=68", "a=2 b=2 c=0 compute=68"
-F32, TF32 = "a=0 b=0 c=0 compute=68", "a=0 b=0 c=0 compute=77"
+BF16 = "a=14 b=14 c=14 compute=68"
+BF16_TO_F32 = "a=14 b=14 c=0 compute=68"
+F16 = "a=2 b=2 c=2 compute=68"
+F16_TO_F32 = "a=2 b=2 c=0 compute=68"
+F32 = "a=0 b=0 c=0 compute=68"
+TF32 = "a=0 b=0 c=0 compute=77"
 
 
 @device.only_standin
@@ -148,7 +153,8 @@ def test_the_types_that_cublas_gets_in_a_step(tmp_path, steps, flags, products):
 
 @device.only_standin
 def test_tf32_does_not_reach_the_program_that_calls_fit(tmp_path, cupy):
-    x, products = cupy.asarray(np.ones((2, 2), np.float32)), []
+    x = cupy.asarray(np.ones((2, 2), np.float32))
+    products = []
 
     def multiply(event):
         with device.calls() as calls:

@@ -78,7 +78,8 @@ REFUSED = {("prune", "strategy"): "--prune .* needs --strategy sync"}
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory):
     """Parameters by the names of the options."""
-    folder, known = tmp_path_factory.mktemp("runs"), {}
+    folder = tmp_path_factory.mktemp("runs")
+    known = {}
     (folder / "text").write_bytes(bytes(np.random.default_rng(0).integers(97, 105, 900, np.uint8)))
 
     def trained(world, *names):

@@ -53,7 +53,8 @@ def test_a_run_on_tokens_is_scored_by_bytes_and_resumes(words, tmp_path, capsys)
 
 def test_a_run_of_an_earlier_version_goes_on_with_the_special_tokens_in_its_text(words, tmp_path, monkeypatch):
     text, folder = words
-    path, run = Path(folder) / tokens.FILE, str(tmp_path / "run")
+    path = Path(folder) / tokens.FILE
+    run = str(tmp_path / "run")
     tokenizer = tokenizers.Tokenizer.from_file(str(path))
     tokenizer.add_special_tokens(["<s>"])
     tokenizer.post_processor = tokenizers.processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 280)])

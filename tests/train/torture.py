@@ -94,7 +94,8 @@ def check(folder, announced):
 
 
 def main(folder, kills, seed):
-    rng, options = random.Random(seed), chosen()
+    rng = random.Random(seed)
+    options = chosen()
     announced = commits = writing = 0
     for i in range(kills):
         pipe, to_say = os.pipe()

@@ -94,7 +94,8 @@ def translate(source: ModelConfig) -> Translation:
     for key, value in sizes.items():
         if type(value) is not int or not 0 < value < 1 << 31:
             raise CheckpointError(f"{source.path} has {key} {value!r}; expected an integer from 1")
-    dropout, tied = config.get("resid_pdrop", 0.1), config.get("tie_word_embeddings", True)
+    dropout = config.get("resid_pdrop", 0.1)
+    tied = config.get("tie_word_embeddings", True)
     if type(dropout) not in (int, float) or not 0 <= dropout < 1 or type(tied) is not bool:
         raise CheckpointError(
             f"{source.path} has resid_pdrop {dropout!r} and tie_word_embeddings {tied!r}; "

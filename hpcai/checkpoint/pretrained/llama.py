@@ -80,7 +80,8 @@ def translate(config: ModelConfig) -> Translation:
     for key in ("use_bidirectional_attention", "rope_interleaved", "per_layer_config"):
         if config.fields.get(key):
             raise config.refused(key, "none, since hpcai does not support it")
-    width, heads = config.whole("hidden_size", most=1 << 20), config.whole("num_attention_heads", most=1 << 10)
+    width = config.whole("hidden_size", most=1 << 20)
+    heads = config.whole("num_attention_heads", most=1 << 10)
     options: dict[str, Any] = {
         "model": "llama",
         "layers": config.whole("num_hidden_layers", most=MOST_LAYERS),
@@ -94,7 +95,8 @@ def translate(config: ModelConfig) -> Translation:
     }
     if heads % options["kv_heads"]:
         raise config.refused("num_key_value_heads", f"a divisor of num_attention_heads {heads}")
-    settings, tokens = _architecture(config, family, options), config.whole("vocab_size")
+    settings = _architecture(config, family, options)
+    tokens = config.whole("vocab_size")
     options |= {"context": min(CONTEXT, settings["positions"]), "architecture": json.dumps(settings, sort_keys=True)}
     model = Transformer.from_settings("llama", options, tokens)
     return Translation(model, options, pieces(model, family.fused), "model.", UNUSED, config.fields.get("eos_token_id"))
@@ -172,7 +174,8 @@ def _has_gelu(config: ModelConfig) -> bool:
 
 def _windows(config: ModelConfig, layers: int) -> dict[str, Any]:
     """Return the settings `window` and `full_blocks`."""
-    kind, blocks = config.fields["model_type"], range(1, layers + 1)
+    kind = config.fields["model_type"]
+    blocks = range(1, layers + 1)
     if kind in ("llama", "gemma") or (kind.startswith("qwen") and not config.flag("use_sliding_window")):
         return {}
     if kind in ("mistral", "phi3"):
@@ -192,8 +195,10 @@ def _windows(config: ModelConfig, layers: int) -> dict[str, Any]:
 
 def _rope(config: ModelConfig, layer_type: str) -> dict[str, Any]:
     """Return the settings of nn/rotary.py, from a config of transformers 4 (rope_theta, rope_scaling) or 5 (rope_parameters)."""
-    fields, local = config.fields, layer_type == "sliding_attention"
-    stored, scaling = _rope_settings(config, "rope_parameters", layer_type), _rope_settings(config, "rope_scaling", layer_type)
+    fields = config.fields
+    local = layer_type == "sliding_attention"
+    stored = _rope_settings(config, "rope_parameters", layer_type)
+    scaling = _rope_settings(config, "rope_scaling", layer_type)
     if scaling and not local:
         stored = stored | scaling if fields["model_type"] == "gemma3_text" else scaling
     rope = {"rope_type": stored.get("type", "default")}
@@ -205,7 +210,8 @@ def _rope(config: ModelConfig, layer_type: str) -> dict[str, Any]:
     elif rope["rope_type"] in ("su", "yarn"):
         rope["rope_type"] = "longrope"
     if rope["rope_type"] in ("llama3", "yarn", "longrope"):
-        longest, original = config.whole("max_position_embeddings"), "original_max_position_embeddings"
+        longest = config.whole("max_position_embeddings")
+        original = "original_max_position_embeddings"
         rope[original] = config.whole(original, config._replace(fields=rope).whole(original, longest))
         rope.setdefault("factor", longest / rope[original])
     return rope
@@ -213,7 +219,8 @@ def _rope(config: ModelConfig, layer_type: str) -> dict[str, Any]:
 
 def _rope_settings(config: ModelConfig, key: str, layer_type: str) -> dict[str, Any]:
     """Return the object in a field. Only Gemma 3's rope_parameters have an object for each type of layer."""
-    stored, types = config.fields.get(key) or {}, {"full_attention", "sliding_attention"}
+    stored = config.fields.get(key) or {}
+    types = {"full_attention", "sliding_attention"}
     by_type = (config.fields["model_type"], key) == ("gemma3_text", "rope_parameters")
     if by_type and isinstance(stored, dict):
         stored = stored.get(layer_type) or {} if stored.keys() <= types else None
@@ -248,14 +255,18 @@ def pieces(model: Transformer, fused: bool = False) -> list[TensorRows]:
     def qkv(ours: str, theirs: str, array: str, columns: tuple[int, ...]) -> None:
         for head in range(kv_heads):
             for letter, before, count in (("q", 0, group), ("k", group, 1), ("v", group + 1, 1)):
-                at, first = (head * (group + 2) + before) * d, (head * count + fused * before * kv_heads) * d
-                name, shape = "qkv" if fused else letter, (kv_heads * (group + 2 if fused else count) * d, *columns)
-                box, rows = ((at, at + count * d), *entire(columns)), slice(first, first + count * d)
+                at = (head * (group + 2) + before) * d
+                first = (head * count + fused * before * kv_heads) * d
+                name = "qkv" if fused else letter
+                shape = (kv_heads * (group + 2 if fused else count) * d, *columns)
+                box = ((at, at + count * d), *entire(columns))
+                rows = slice(first, first + count * d)
                 found.append(TensorRows(f"{ours}.{array}", box, f"{theirs}.{name}_proj.{array}", shape, rows))
 
     def gate_up(ours: str, theirs: str, array: str, columns: tuple[int, ...]) -> None:
         for i, name in enumerate(("gate_up", "gate_up") if fused else ("gate", "up")):
-            box, rows = ((i, i + 1), *entire((hidden, *columns))), slice(fused * i * hidden, (fused * i + 1) * hidden)
+            box = ((i, i + 1), *entire((hidden, *columns)))
+            rows = slice(fused * i * hidden, (fused * i + 1) * hidden)
             found.append(
                 TensorRows(f"{ours}.{array}", box, f"{theirs}.{name}_proj.{array}", ((1 + fused) * hidden, *columns), rows)
             )

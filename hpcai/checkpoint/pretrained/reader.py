@@ -55,7 +55,9 @@ class PretrainedReader(CheckpointReader):
 
     def __init__(self, path: str, folder: Path):
         """Read the JSON files, and the headers of a local model. path: as the user gave it. Raises: CheckpointError."""
-        self._path, self.folder, self._tensors = path, folder, dict[str, StoredTensor]()
+        self._path = path
+        self.folder = folder
+        self._tensors = dict[str, StoredTensor]()
         self._config = ModelConfig(read_object(folder / hub.CONFIG), f"{path.rstrip('/')}/{hub.CONFIG}")
         self._describe(translate(self._config))
         if (folder / hub.ADAPTER).is_file():  # transformers would add the adapter's terms
@@ -66,7 +68,8 @@ class PretrainedReader(CheckpointReader):
             self.fetch()
 
     def _describe(self, model: Translation) -> None:
-        context, shapes = model.transformer.context, model.shapes
+        context = model.transformer.context
+        shapes = model.shapes
         parameters = [[name, list(shape)] for name, shape in shapes.items()]
         inputs: dict[str, Any] = {
             "shape": [context],
@@ -113,7 +116,8 @@ class PretrainedReader(CheckpointReader):
         """Download the weights if necessary, and compare their headers with the config. Returns self. Raises: CheckpointError."""
         if self._tensors:
             return self
-        folder, prefix = self.folder, self.model.prefix
+        folder = self.folder
+        prefix = self.model.prefix
         if hub.is_name(self.path):
             for file in safetensors.indexed_files(folder) or [hub.WEIGHTS]:
                 hub.download(self.path, file, folder.name)

@@ -56,7 +56,8 @@ def allreduce(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], 
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
     """Copy the span from position `root` to all: scatter its chunks down a binary tree, then gather them."""
     chunks = span.cut(rail.size, 1)
-    first, held = root, rail.size
+    first = root
+    held = rail.size
     while held > 1:
         kept = ceil_div(held, 2)
         distance = (rail.position - first) % rail.size

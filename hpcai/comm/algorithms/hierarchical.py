@@ -59,7 +59,9 @@ class Place:
     """A rank in a layout, and the number of rails that a call uses."""
 
     def __init__(self, layout: NodeLayout, rank: int, rails: int = 1):
-        self.layout, self.rank, self.rails = layout, rank, rails
+        self.layout = layout
+        self.rank = rank
+        self.rails = rails
         self.node, self.local_rank = layout.locate(rank)
         self.local_size = len(layout.nodes[self.node])
 
@@ -119,7 +121,8 @@ def allreduce(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
 
 def _allreduce_block(builder: Builder, place: Place, call: Call, along: RailAlgorithm, sums: Span, block: Span) -> None:
     """Fold `sums`, and leave the result in `block`: the same span, or one of 16-bit floats."""
-    nodes, rail = len(place.layout.nodes), place.rail
+    nodes = len(place.layout.nodes)
+    rail = place.rail
     place.reduce_to_rails(builder, sums, call.fold_itemsize)
     if rail is not None:
         chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)

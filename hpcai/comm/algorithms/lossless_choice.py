@@ -59,7 +59,9 @@ class CodingChoice:
     """
 
     def __init__(self, coder: LinkCoder, shortest_bytes: int, is_automatic: bool):
-        self.coder, self.shortest_bytes, self.is_automatic = coder, shortest_bytes, is_automatic
+        self.coder = coder
+        self.shortest_bytes = shortest_bytes
+        self.is_automatic = is_automatic
         self.chosen = not is_automatic
         self.trial: float | None = None
         self.least_bytes = shortest_bytes
@@ -131,7 +133,8 @@ class CodingChoice:
 @contextlib.contextmanager
 def switched_off() -> Iterator[None]:
     """Do not code this thread's calls within the context, as while they measure a link. All ranks must enter it."""
-    before, _this_thread.is_off = getattr(_this_thread, "is_off", False), True
+    before = getattr(_this_thread, "is_off", False)
+    _this_thread.is_off = True
     try:
         yield
     finally:

@@ -49,7 +49,8 @@ def rounds(nodes: int, node: int) -> list[Round]:
     """
     power = 1 << (nodes.bit_length() - 1)
     pairs = nodes - power
-    nothing, everything = range(0), range(nodes)
+    nothing = range(0)
+    everything = range(nodes)
     is_paired = node < 2 * pairs
     if is_paired and node % 2:
         return [Round(node - 1, range(node, node + 1), nothing), Round(node - 1, nothing, everything)]

@@ -38,9 +38,11 @@ def _send_from_copy(builder: Builder, rail: Rail, array: Span) -> None:
     """Send the rows from a copy of the array, and receive them in place. A GPU then copies once, and its host waits once."""
     copy = builder.scratch("outgoing", array.nbytes)
     builder.copy(copy, array)
-    outgoing, incoming = copy.cut(rail.size, 1), array.cut(rail.size, 1)
+    outgoing = copy.cut(rail.size, 1)
+    incoming = array.cut(rail.size, 1)
     for distance in range(1, rail.size):
-        source, to = rail.peer(-distance), rail.peer(distance)
+        source = rail.peer(-distance)
+        to = rail.peer(distance)
         for received, sent in zip(builder.copies(incoming[source]), builder.copies(outgoing[to]), strict=True):
             builder.receive(source, received)
             builder.send(to, sent)

@@ -404,7 +404,8 @@ class Builder:
     def take_steps(self) -> list[Step]:
         """End all messages, and remove and return the steps so far. The scratch memory stays."""
         self.wait_for_all()
-        steps, self._steps = self._steps, []
+        steps = self._steps
+        self._steps = []
         return steps
 
     def finish(self, widens: bool) -> Schedule:

@@ -39,7 +39,8 @@ class WorldShape(NamedTuple):
 
     def layout(self) -> NodeLayout:
         """Return a layout of this shape: the smallest node last, and the other nodes as even as possible."""
-        others, rest = self.nodes - 1, self.ranks - self.rails
+        others = self.nodes - 1
+        rest = self.ranks - self.rails
         return NodeLayout.of_sizes([*(rest // others + (node < rest % others) for node in range(others)), self.rails])
 
 

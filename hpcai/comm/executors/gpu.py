@@ -49,7 +49,9 @@ class GpuExecutor:
 
         last_event: the caller records it after each call, and makes the stream of the next call wait for it.
         """
-        self._transport, self._xp, self._node = transport, xp, node
+        self._transport = transport
+        self._xp = xp
+        self._node = node
         self._last_event = last_event
         self._staging = None if takes_gpus else pinned.Staging(transport, xp)
         self.pacing = DEVICE_PACING if takes_gpus else STAGED_PACING

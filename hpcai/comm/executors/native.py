@@ -93,7 +93,8 @@ class NativeExecutor:
 
     def __init__(self, transport: MpiTransport, node: Node | None):
         """node: the shared memory of this rank's node; None if the rank is alone there."""
-        self.transport, self.node = transport, node
+        self.transport = transport
+        self.node = node
         self._connections: tcp_ring.TcpConnections | None = None
         MPI = transport.MPI
         functions = abi.functions(MPI)

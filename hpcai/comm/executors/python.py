@@ -91,7 +91,9 @@ class PythonExecutor:
 
     def __init__(self, transport: Transport, on_node: NodeCollective | None, coder: LinkCoder | None = None):
         """on_node: None if the rank is alone on its node. coder: encodes all messages after the `Check`."""
-        self.transport, self.on_node, self.coder = transport, on_node, coder
+        self.transport = transport
+        self.on_node = on_node
+        self.coder = coder
         self.waited_s = 0.0
         self._routines: dict[int, Routine] = {}
         self._kept_steps = 0
@@ -137,7 +139,8 @@ class PythonExecutor:
         own_digest = memory(DIGEST).view(np.uint64)
         own_digest[0] = digest
         in_flight: dict[int, Pending] = {}
-        is_checked, node_agrees = False, True
+        is_checked = False
+        node_agrees = True
         began = time.monotonic()
         for step in routine.schedule.steps:
             match step:

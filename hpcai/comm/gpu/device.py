@@ -66,7 +66,8 @@ class Device:
 
     def __init__(self, comm: DeviceComm, xp: Any):
         """Collective. xp: the arrays' library."""
-        self.comm, self.xp = comm, xp
+        self.comm = comm
+        self.xp = xp
         self.peers, self.why = self._attach()
         refusal = votes.first(comm.transport, None if self.why in (TURNED_OFF, NOT_SHARED) else self.why)
         self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport, ipc_has_failed=bool(refusal))
@@ -125,7 +126,8 @@ class Device:
         """Let the ranks work on each other's arrays. Return False, with nothing done, if they cannot."""
         if self._node is None:
             return False
-        node_peers, size = self._node.peers, self.comm.size
+        node_peers = self._node.peers
+        size = self.comm.size
         call = NodeCall(kind, size, root, _real_dtype(flat.dtype), _fold_op(op), size if op == "mean" else 1)
         if is_published and (location := node_peers.common_location()) is not None:
             self._node.in_place(*location, flat.size, flat.itemsize, call)
@@ -138,7 +140,8 @@ class Device:
 
     def _schedule(self, call: Call, algorithm: str) -> Schedule:
         """Return this rank's schedule, by the algorithm that a host array would take."""
-        rank, pacing = self.comm.rank, self._executor.pacing
+        rank = self.comm.rank
+        pacing = self._executor.pacing
         if algorithm == "node":
             return node_messages.build(Rail(range(self.comm.size), rank), call, Builder(pacing))
         runner = self.comm.runner

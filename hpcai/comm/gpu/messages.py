@@ -53,7 +53,8 @@ class GpuMessages:
     """What a communicator keeps for its messages of GPU arrays. refusing: the ranks that cannot open this rank's slots."""
 
     def __init__(self, transport: Transport, layout: NodeLayout):
-        self.transport, self._layout = transport, layout
+        self.transport = transport
+        self._layout = layout
         self.refusing: set[int] = set()
         self._streams: dict[Hashable, CopyStream] = {}
 
@@ -91,7 +92,9 @@ class CopyStream:
 
     def __init__(self, transport: Transport, xp: Any, activity: str):
         self.stream = xp.cuda.Stream(non_blocking=True)
-        self._xp, self._activity, self._device = xp, activity, xp.cuda.Device()
+        self._xp = xp
+        self._activity = activity
+        self._device = xp.cuda.Device()
         self._watched = streams.WatchedWork(transport, xp.cuda.Event(disable_timing=True))
 
     def copy(self, to: int, source: int, nbytes: int, after: Sequence[Any]) -> Any:
@@ -107,7 +110,9 @@ class _AfterEvent:
     """The GPU's work up to an event, as a pending message. A wait for it keeps other messages moving."""
 
     def __init__(self, event: Any, transport: Transport, activity: str):
-        self._event, self._transport, self._activity = event, transport, activity
+        self._event = event
+        self._transport = transport
+        self._activity = activity
         self._is_done = False
 
     def done(self) -> bool:
@@ -152,14 +157,16 @@ class _Step:
 
     def __init__(self, transport: Transport, queue: Hashable, due: Pending, action: Callable[[], object]):
         self.header_here = due
-        self._transport, self._queue = transport, (id(transport), queue)
+        self._transport = transport
+        self._queue = (id(transport), queue)
         self._action: Callable[[], object] | None = action
         transport.expected.setdefault(self._queue, []).append(self)
         self._count(1)
 
     def take_array(self) -> None:
         """Run the action."""
-        action, self._action = self._action, None
+        action = self._action
+        self._action = None
         assert action is not None
         self._count(-1)
         action()
@@ -189,10 +196,15 @@ class GpuTransfer:
 
     def __init__(self, messages: GpuMessages, x: Any, to: int, lane: int, copies: bool):
         """copies: whether the caller may change `x` after `flush`, and not only after `wait`."""
-        self._messages, self._transport = messages, messages.transport
-        self._xp, self._device, self._nbytes = namespace(x), x.device, x.nbytes
-        self._to, self._lane = to, lane
-        self._steps, self._requests = _InOrder(), _InOrder()
+        self._messages = messages
+        self._transport = messages.transport
+        self._xp = namespace(x)
+        self._device = x.device
+        self._nbytes = x.nbytes
+        self._to = to
+        self._lane = lane
+        self._steps = _InOrder()
+        self._requests = _InOrder()
         self._last_from_host: Pending | None = None
         start_expected(self._transport.expected)  # answers release slots
         with self._device:
@@ -224,7 +236,8 @@ class GpuTransfer:
 
     def _by_slot(self, x: Any) -> bytes | None:
         """Copy `x` into a slot, on the current stream, and return the ticket; None if the driver refuses."""
-        cuda, stream = self._xp.cuda.runtime, self._xp.cuda.get_current_stream()
+        cuda = self._xp.cuda.runtime
+        stream = self._xp.cuda.get_current_stream()
         try:
             slot = slots.take(self._xp, self._nbytes)
         except cuda.CUDARuntimeError as error:
@@ -300,7 +313,9 @@ class GpuDestination:
     """A GPU array that receives a message. It is written after the work that is on the current stream now."""
 
     def __init__(self, messages: GpuMessages, x: Any, source: int, lane: int):
-        self.xp, self.device, self.size = namespace(x), x.device, x.nbytes
+        self.xp = namespace(x)
+        self.device = x.device
+        self.size = x.nbytes
         self.is_given_to_mpi = messages.takes_addresses(source)
         self._transport = messages.transport
         self._held = [x]  # until `join`
@@ -396,7 +411,8 @@ def receive_pieces(transport: Transport, target: Target, piece_bytes: int, sourc
         return _InOrder(*(transport.receive(target[part], source, lane) for part in parts))
     if target.is_given_to_mpi:
         return _InOrder(*(transport.receive(target.bytes_for_mpi(part), source, lane) for part in parts))
-    staged, pending = _pinned_bytes(target.xp, target.size), _InOrder()
+    staged = _pinned_bytes(target.xp, target.size)
+    pending = _InOrder()
     for part in parts:
         pending.append(transport.receive(staged[part], source, lane), partial(target.upload, part.start, staged[part]))
     return pending

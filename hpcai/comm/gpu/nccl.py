@@ -22,7 +22,8 @@ class Nccl:
 
     def __init__(self, transport: Transport, xp: Any):
         """Collective. Raises: GpuSetupError, on all ranks, if the library is absent or fails."""
-        self._xp, self._size = xp, transport.size
+        self._xp = xp
+        self._size = transport.size
         library = run_on_all(transport, lambda: _library(xp))
         name = transport.broadcast_object(run_on_all(transport, lambda: library.get_unique_id() if transport.rank == 0 else None))
         self._comm = run_on_all(transport, lambda: library.NcclCommunicator(transport.size, name, transport.rank))

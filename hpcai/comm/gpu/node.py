@@ -54,7 +54,8 @@ class NodeGpus:
         """Run a collective on n elements at any address. The ranks must have segments."""
         segments = self.peers.segments()
         assert segments is not None
-        segment, xp = segments.addresses[self._rank], self.peers.xp
+        segment = segments.addresses[self._rank]
+        xp = self.peers.xp
         for piece in _pieces(call, self._rank, n, itemsize, peers.SEGMENT_BYTES):
             for in_array, in_segment, nbytes in piece.inputs:
                 memory.copy(xp, segment + in_segment, address + in_array, nbytes)
@@ -97,7 +98,8 @@ def _byte_ranges(slices: Sequence[slice], itemsize: int) -> list[ByteRange]:
 
 def _joined(ranges: list[ByteRange]) -> list[ByteRange]:
     """Return one range if these have no gaps in the array, else the ranges."""
-    first, last = ranges[0], ranges[-1]
+    first = ranges[0]
+    last = ranges[-1]
     if last.in_array - first.in_array == last.in_segment:
         return [first._replace(nbytes=last.in_segment + last.nbytes)]
     return ranges

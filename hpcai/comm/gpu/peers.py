@@ -48,7 +48,8 @@ def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
 
     Raises: GpuSetupError on all ranks if `work` failed on any, with the reason of the lowest failed rank.
     """
-    returned, reason = None, ""
+    returned = None
+    reason = ""
     try:
         returned = work()
     except (RankMismatch, RankFailed, IntegrityError):
@@ -64,7 +65,8 @@ class _Query:
     """A pollable event, given by its address."""
 
     def __init__(self, cuda: Any, event: int):
-        self._cuda, self._event = cuda, event
+        self._cuda = cuda
+        self._event = event
 
     @property
     def done(self) -> bool:
@@ -88,7 +90,8 @@ class RankEvents:
     """
 
     def __init__(self, transport: Transport, xp: Any, one_process: bool):
-        self._cuda, self._xp = xp.cuda.runtime, xp
+        self._cuda = xp.cuda.runtime
+        self._xp = xp
         self.own = run_on_all(transport, lambda: xp.cuda.Event(disable_timing=True, interprocess=not one_process))
         names = transport.exchange(
             self.own.ptr if one_process else run_on_all(transport, lambda: self._cuda.ipcGetEventHandle(self.own.ptr))
@@ -121,14 +124,18 @@ class Peers:
         """board: shared host memory with a column per rank: the location of its array, and whether the rank has released its
         peers.
         """
-        self.transport, self.xp, self.cuda = transport, xp, xp.cuda.runtime
+        self.transport = transport
+        self.xp = xp
+        self.cuda = xp.cuda.runtime
         self.one_process = len(set(transport.exchange(_process))) == 1
         if self.one_process:  # between processes, opening an IPC handle enables peer access
             run_on_all(transport, partial(self._enable_access, transport.exchange(run_on_all(transport, xp.cuda.get_device_id))))
-        self._locations, self._board = board[0], board
+        self._locations = board[0]
+        self._board = board
         self.ready, self.finished = (RankEvents(transport, xp, self.one_process) for _ in range(2))
         self.pool = BlockPool(transport, self._allocate, self._give_back)
-        self._mapped, self._own = set[int](), set[int]()
+        self._mapped = set[int]()
+        self._own = set[int]()
         self._segments: GpuBlock | None = None
         self._asked_segments = False
         events = [] if self.one_process else [*self.ready.others, *self.finished.others]
@@ -147,7 +154,8 @@ class Peers:
         """Return the block of all ranks' segments; None if the GPUs lack memory, with the reason in `refusal`. Collective."""
         if not self._asked_segments:
             taken = self.pool.take(SEGMENT_BYTES)
-            self._segments, self._asked_segments = None if taken is None else taken[1], True
+            self._segments = None if taken is None else taken[1]
+            self._asked_segments = True
         return self._segments
 
     def prove(self) -> None:
@@ -156,7 +164,8 @@ class Peers:
         if taken is None:
             raise GpuSetupError(self.refusal)
         number, block = taken
-        own_rank, seen = self.transport.rank, np.zeros(self.transport.size, np.uint8)
+        own_rank = self.transport.rank
+        seen = np.zeros(self.transport.size, np.uint8)
 
         def write(events: RankEvents) -> None:
             self.cuda.memsetAsync(block.addresses[own_rank], own_rank % 251 + 1, 1, self.xp.cuda.get_current_stream().ptr)
@@ -214,7 +223,9 @@ class Peers:
         return 0
 
     def _allocate(self, number: int, stride: int) -> GpuBlock | None:
-        own, mapped, own_rank = [0], list[int](), self.transport.rank
+        own = [0]
+        mapped = list[int]()
+        own_rank = self.transport.rank
 
         def allocate_own() -> int | bytes:
             own[0] = memory.allocate(self.xp, stride)

@@ -35,7 +35,8 @@ class Staging:
     """
 
     def __init__(self, transport: Transport, xp: Any):
-        self._transport, self._xp = transport, xp
+        self._transport = transport
+        self._xp = xp
         self._down = xp.cuda.Stream(non_blocking=True)
         self._downloaded = xp.cuda.Event(disable_timing=True)
         self._rooms: dict[int, Array] = {}
@@ -91,7 +92,10 @@ class BounceBuffer:
 
     def __init__(self, transport: Transport, xp: Any, halves: Sequence[Array]):
         """halves: arrays of HALF_BYTES bytes, which are pinned here."""
-        self._transport, self._cuda, self._xp, self._halves = transport, xp.cuda.runtime, xp, halves
+        self._transport = transport
+        self._cuda = xp.cuda.runtime
+        self._xp = xp
+        self._halves = halves
         self._down, self._up = (xp.cuda.Stream(non_blocking=True) for _ in halves)
         self._downloaded, self._uploaded = ([xp.cuda.Event(disable_timing=True) for _ in halves] for _ in range(2))
         self._pinned = [Pinned(self._cuda, half) for half in halves]
@@ -128,7 +132,8 @@ class BounceBuffer:
     def _copy(self, flat: Array, piece: Sequence[slice], half: int, stream: Any, to_host: bool) -> None:
         host, begin = _address(self._halves[half]), flat.data.ptr  # type: ignore[attr-defined]
         for part in piece:
-            gpu, nbytes = begin + part.start * flat.itemsize, (part.stop - part.start) * flat.itemsize
+            gpu = begin + part.start * flat.itemsize
+            nbytes = (part.stop - part.start) * flat.itemsize
             to, source = (host, gpu) if to_host else (gpu, host)
             if nbytes:
                 self._cuda.memcpyAsync(to, source, nbytes, self._cuda.memcpyDefault, stream.ptr)

@@ -49,7 +49,8 @@ class MessageSlot:
     def __init__(self, allocation: int, offset: int, free_list: deque[MessageSlot]):
         self.address = allocation + offset
         self.last_use: Any = None
-        self._allocation, self._free_list = allocation, free_list
+        self._allocation = allocation
+        self._free_list = free_list
         self._filled: SharedEvent | None = None
         self._memory_handle = b""
 

@@ -193,8 +193,11 @@ class WatchedWork:
 
     def __init__(self, transport: Transport, event: Any):
         """event: completes when the GPU has finished the work."""
-        self.transport, self.event, self.activity = transport, event, ""
-        self._since, self._is_queued = 0.0, True
+        self.transport = transport
+        self.event = event
+        self.activity = ""
+        self._since = 0.0
+        self._is_queued = True
         self._device = sys.modules["cupy"].cuda.Device()
         self._started = self._finished = 0
         _watched.add(self)
@@ -205,7 +208,9 @@ class WatchedWork:
         """Watch the work that the body queues on this stream, by default the current stream. activity: names the work in the
         error.
         """
-        self.activity, self._since, self._is_queued = activity, time.monotonic(), False
+        self.activity = activity
+        self._since = time.monotonic()
+        self._is_queued = False
         self._started += 1
         try:
             yield

@@ -141,13 +141,15 @@ def issue(key: bytes) -> Identity:
 
     name = secrets.token_hex(16)
     authority, credentials = _certificates(keyed.digest(key, b"hpcai certificate authority"), name)
-    client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.num_tickets = 0  # every connection makes a full handshake
     with open(os.memfd_create("hpcai-certificate"), "wb", buffering=0) as file:  # OpenSSL reads a path; no disk gets the key
         file.write(credentials)
         for context in (client, server):
             context.check_hostname = False  # callers compare `peer_name`
-            context.minimum_version, context.verify_mode = ssl.TLSVersion.TLSv1_3, ssl.CERT_REQUIRED
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+            context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(cadata=authority)
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     return Identity(name, client, server, keyed.digest(key, b"hpcai addresses"))
@@ -174,7 +176,9 @@ def _certificates(seed: bytes, name: str) -> tuple[bytes, bytes]:
         from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     except ImportError:
         raise UsageError("encryption needs the package cryptography: pip install cryptography") from None
-    authority, private, pem = Ed25519PrivateKey.from_private_bytes(seed), Ed25519PrivateKey.generate(), serialization.Encoding.PEM
+    authority = Ed25519PrivateKey.from_private_bytes(seed)
+    private = Ed25519PrivateKey.generate()
+    pem = serialization.Encoding.PEM
 
     def certificate(subject: str, key: Ed25519PrivateKey) -> x509.Certificate:
         issuer_name, subject_name = (x509.Name.from_rfc4514_string(f"CN={text}") for text in ("hpcai job", subject))

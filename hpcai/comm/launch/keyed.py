@@ -24,7 +24,8 @@ def digest(key: bytes, text: bytes) -> bytes:
 
 def receive(peer: socket.socket, count: int, limit_s: float, whole: bool = True) -> bytes:
     """Receive `count` bytes, or fewer if `limit_s` passes first or, unless `whole`, the peer closes. Raises: OSError."""
-    deadline, received = time.monotonic() + limit_s, b""
+    deadline = time.monotonic() + limit_s
+    received = b""
     while len(received) < count:
         piece = peer.recv(min(4096, count - len(received)))
         if not piece and whole:

@@ -140,7 +140,8 @@ def parse(arguments: Sequence[str], folder: Path) -> list[tuple[int, str]]:
 def _name(words: list[str]) -> str:
     """Return the script, module or executable of a command that may begin with options of the launcher."""
     while words and words[0].startswith("-"):
-        option, value = words[0].lstrip("-"), "".join(words[1:2])
+        option = words[0].lstrip("-")
+        value = "".join(words[1:2])
         if option in ("env", "genv"):
             words = words[2 if "=" in value else 3 :]
         else:

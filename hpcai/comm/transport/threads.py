@@ -58,7 +58,9 @@ class ThreadGroup:
     """State shared by the ranks of one communicator: a mailbox for each ordered pair and lane, a barrier, a table of values."""
 
     def __init__(self, size: int, world: World, ranks: Sequence[int] = ()):
-        self.size, self.world, self.ranks = size, world, ranks or range(size)
+        self.size = size
+        self.world = world
+        self.ranks = ranks or range(size)
         self._mailboxes: dict[tuple[int, int, int], LaneMailbox] = {}
         self.barrier = threading.Barrier(size)
         world.on_failure(self.barrier.abort)
@@ -86,7 +88,10 @@ class _Sent:
 class _Receive:
     def __init__(self, transport: ThreadTransport, source: int, lane: int, x: Array):
         """Append this receive to its mailbox's incomplete receives, which get the messages in order."""
-        self.transport, self.source, self.x, self.complete = transport, source, x, False
+        self.transport = transport
+        self.source = source
+        self.x = x
+        self.complete = False
         self.mail, self.started = transport.group.mailbox(source, transport.rank, lane)
         self.started.append(self)
 
@@ -111,7 +116,8 @@ class _Receive:
 
     def _late_rank(self) -> list[int]:
         """Return the source, or the rank that it waits for, and so on."""
-        rank, seen = self.source, {self.transport.rank, self.source}
+        rank = self.source
+        seen = {self.transport.rank, self.source}
         while (further := self.transport.group.awaited[rank]) is not None and further not in seen:
             seen.add(further)
             rank = further
@@ -139,8 +145,13 @@ class ThreadTransport:
     """A transport between threads: messages are copies in queues."""
 
     def __init__(self, rank: int, group: ThreadGroup):
-        self.rank, self.size, self.ranks, self.group = rank, group.size, group.ranks, group
-        self.timeout_s, self.waiting_since, self.waited_s = timeouts.timeout_s(), 0.0, 0.0
+        self.rank = rank
+        self.size = group.size
+        self.ranks = group.ranks
+        self.group = group
+        self.timeout_s = timeouts.timeout_s()
+        self.waiting_since = 0.0
+        self.waited_s = 0.0
         self.expected: dict[Any, list[Any]] = {}
         self.turns: dict[tuple[Any, ...], int] = {}
         self.under_way = None
@@ -243,7 +254,8 @@ class ThreadTransport:
         return values
 
     def _meet(self) -> None:
-        met, began = self.group.met, time.monotonic()
+        met = self.group.met
+        began = time.monotonic()
         met[self.rank] += 1
         try:
             self.group.barrier.wait(self.timeout_s)

@@ -22,7 +22,8 @@ ENDED = ("gone", "Z", "X")
 
 def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
     """Return the world ranks of this communicator that were asked and do not wait in it."""
-    path, members = list(comm.path), set(comm.transport.ranks)
+    path = list(comm.path)
+    members = set(comm.transport.ranks)
     return [
         rank
         for rank, answer in sorted(answers.items())

@@ -88,7 +88,9 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
     """Return the call on the stack whose innermost frame is `frame`, or None. family: the communicators to search for the owner
     of a message's transport.
     """
-    outer, peer, message = None, None, ""
+    outer = None
+    peer = None
+    message = ""
     comm: Any = None
     transport: Any = None
     while frame is not None and frame.f_code.co_filename.startswith(COMM):
@@ -99,7 +101,8 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
                 outer = frame
         elif code in _waits and comm is None:
             request = frame.f_locals["self"]
-            transport, message = request.transport, request.activity
+            transport = request.transport
+            message = request.activity
             peer = request.key[3] if request.key else getattr(request, "peer", None)
         frame = frame.f_back
     if outer is not None:
@@ -134,9 +137,11 @@ def _frames(thread: threading.Thread) -> Iterator[FrameType]:
 
 def _describe_call(frame: FrameType, inner: Any) -> str:
     """Describe the call in this frame of a communicator's method; `inner` is the communicator on which the call is now."""
-    values, name = frame.f_locals, frame.f_code.co_name
+    values = frame.f_locals
+    name = frame.f_code.co_name
     kind = _STREAMS.get(name, name)
-    comm, x = values["self"], values.get("x")
+    comm = values["self"]
+    x = values.get("x")
     array = x if isinstance(x, namespace(x).ndarray) else None
     op = values.get("op", "")
     root = values.get("root", 0)
@@ -196,7 +201,8 @@ def _is_any_thread_in_method() -> bool:
 
 def _present_state(family: list[Any]) -> dict[str, Any]:
     names = {thread.ident: thread.name for thread in threading.enumerate()}
-    calls, stacks = [], []
+    calls = []
+    stacks = []
     for ident, frame in sys._current_frames().items():
         name = names.get(ident, "a thread")
         if name.startswith(WATCHDOG_THREADS):

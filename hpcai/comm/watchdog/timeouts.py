@@ -88,7 +88,8 @@ class TimedWait:
 
     def __init__(self, transport: Any, for_late: bool = False):
         """for_late: whether the wait is for other ranks to arrive, not for a transfer; `transport.waited_s` sums such waits."""
-        self.transport, self.for_late = transport, for_late
+        self.transport = transport
+        self.for_late = for_late
 
     def __enter__(self) -> TimedWait:
         self._polled = self._began = self.transport.waiting_since = time.monotonic()
@@ -123,7 +124,8 @@ def stall_error(transport: Any, activity: str, missing: Callable[[], Sequence[in
     Otherwise the lowest rank that times out, in any communicator, asks all ranks what they are doing, and ends the job.
     missing: returns the transport's ranks that did not arrive; it is used if no rank can be asked.
     """
-    watcher, family = watch.of(transport), _family()
+    watcher = watch.of(transport)
+    family = _family()
     call = stacks.current(sys._getframe(1), family)
     if policy.is_rank_failure:
         where = activity if call is None else f"{call.text} at {call.location}"
@@ -246,12 +248,15 @@ class _Warnings:
     """Prints one line for each stall, on the lowest rank that waits."""
 
     def __init__(self, watcher: watch.Watch):
-        self.watcher, self.warned, self._polled = watcher, set[tuple[Any, ...]](), time.monotonic()
+        self.watcher = watcher
+        self.warned = set[tuple[Any, ...]]()
+        self._polled = time.monotonic()
 
     def look(self) -> float:
         """Warn of waits that take too long, and return the seconds until the next check."""
         limit_s = warning_s()
-        pause_s, before_s = min(5.0, limit_s / 4), self._polled
+        pause_s = min(5.0, limit_s / 4)
+        before_s = self._polled
         self._polled = time.monotonic()
         if self._polled - before_s > pause_s + SUSPENDED_S:
             return pause_s  # the waits do not know yet that they were suspended
@@ -278,7 +283,8 @@ class _Warnings:
         if any(map(findings.waits, shown.values())):  # they wait for the cause, which may be outside this communicator
             everyone = self.watcher.ask(range(self.watcher.size))
             shown |= {rank: answer for rank, answer in everyone.items() if findings.is_silent(answer) and _listens(answer)}
-        since, call = comm.waiting_since, self._call(comm)
+        since = comm.waiting_since
+        call = self._call(comm)
         if not late or not since or call is None:
             return  # the late ranks have arrived
         by_host = len({process.host for process in self.watcher.processes.values()}) > 1

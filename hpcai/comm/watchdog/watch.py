@@ -86,7 +86,9 @@ class Watch:
     def __init__(self, world: Any, layout: NodeLayout | None = None):
         """Collective over `world`, a communicator. layout: its nodes; without it every rank asks all others itself."""
         self.layout = layout or NodeLayout.of_sizes([world.size])
-        self.rank, self.size, self.closed = world.rank, world.size, threading.Event()
+        self.rank = world.rank
+        self.size = world.size
+        self.closed = threading.Event()
         self.family = world.family  # weak: a thread that outlives the program must not keep communicators
         self.listener = keyed.listener(BACKLOG)
         self.pid = os.getpid()

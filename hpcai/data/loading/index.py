@@ -433,7 +433,8 @@ def _joined(listing: Listing, reader: FileFormat, shards: list[FileShard], broke
 
 def _columns(reader: FileFormat, shards: list[FileShard], name: str, in_folders: list[FileColumn]) -> tuple[FileColumn, ...]:
     """Return the columns to read, which hold the values of all shards. Raises: UsageError, DataError."""
-    wanted, ignored = reader.options.columns, () if reader.skips_unwanted else reader.options.ignore
+    wanted = reader.options.columns
+    ignored = () if reader.skips_unwanted else reader.options.ignore
     variants = {(*shard.columns, *in_folders): shard.files[0].path for shard in reversed(shards)}  # each with its first file
     merged: dict[str, tuple[FileColumn, str]] = {}
     for columns, path in reversed(variants.items()):

@@ -29,7 +29,9 @@ from hpcai.data.loading.storage import Storage
 from hpcai.errors import DataError, UsageError
 
 STATE_FORMAT = 1
-MAX_BATCH, MAX_CONTEXT, MAX_WORKERS = 2**31 - 1, 1 << 24, 256
+MAX_BATCH = 2**31 - 1
+MAX_CONTEXT = 1 << 24
+MAX_WORKERS = 256
 MAX_SEED = 2**64 - 1
 MIN_MEMORY = 1 << 16
 MIN_DEFAULT_MEMORY = 32 << 20
@@ -171,7 +173,8 @@ def memory_limit(memory: int | str | None, ranks: LoaderRanks) -> int:
 def _ranks_of(comm: Any) -> LoaderRanks:
     if isinstance(comm, LoaderRanks):
         return comm
-    communicator, stated = job.default(comm), os.environ.get("WORLD_SIZE", "1")
+    communicator = job.default(comm)
+    stated = os.environ.get("WORLD_SIZE", "1")
     if comm is None and communicator.size == 1 and "RANK" in os.environ and stated.isdecimal() and int(stated) > 1:
         raise UsageError(
             f"expected ranks of MPI, got 1 of the {stated} that $WORLD_SIZE names, so each would get all samples; under torchrun "
@@ -227,12 +230,18 @@ class Loader:
     """
 
     def __init__(self, feed: Feed, decoder: Decoder, batch: int, seed: int, window: int, drop_last: bool, workers: int):
-        self.feed, self.decoder, self.drop_last, self.workers = feed, decoder, drop_last, workers
-        self.batch, self.seed, self.window = batch, seed, window
+        self.feed = feed
+        self.decoder = decoder
+        self.drop_last = drop_last
+        self.workers = workers
+        self.batch = batch
+        self.seed = seed
+        self.window = window
         self.epoch = self.position = self.last_batch = 0
         self._batches: Generator[Decoded] | None = None
         self._broken_samples: dict[int, Broken] = {}
-        self._reported, self._gave_last = len(feed.index.broken), False
+        self._reported = len(feed.index.broken)
+        self._gave_last = False
 
     @property
     def samples(self) -> int:
@@ -314,7 +323,8 @@ class Loader:
         except BaseException:
             self._close()  # the position has not moved, so another loop tries the same batch again
             raise
-        self.position, self.last_batch = self.position + decoded.total, decoded.total
+        self.position = self.position + decoded.total
+        self.last_batch = decoded.total
         self._broken_samples.update(decoded.broken)
         if not self._remaining():
             self._gave_last = True
@@ -322,7 +332,8 @@ class Loader:
         return decoded.values
 
     def _own_share(self, total: int) -> tuple[int, int]:
-        rank, size = self.feed.ranks.rank, self.feed.ranks.size
+        rank = self.feed.ranks.rank
+        size = self.feed.ranks.size
         return sharding.shard_start(total, rank, size), sharding.shard_start(total, rank + 1, size)
 
     def _from_position(self, cut: Cut) -> Generator[Decoded]:
@@ -334,7 +345,8 @@ class Loader:
         if self.feed.index.format.options.skip_broken:
             if self.decoder.media:
                 self._broken_samples = self.feed.ranks.allreduce_object(self._broken_samples, operator.or_)
-            broken, reported = self.broken, self._reported
+            broken = self.broken
+            reported = self._reported
             self._reported = len(broken)
             if len(broken) > reported and self.feed.ranks.rank == 0:
                 warnings.warn(describe_broken(broken, self.samples), stacklevel=4)
@@ -346,7 +358,9 @@ class Loader:
 
     def _move(self, epoch: int, position: int) -> None:
         self._close()
-        self.epoch, self.position, self._gave_last = epoch, position, False
+        self.epoch = epoch
+        self.position = position
+        self._gave_last = False
 
     def set_epoch(self, epoch: int) -> None:
         """Go to the start of an epoch, unless the loader is in that epoch already, as after a resume. All ranks call this."""

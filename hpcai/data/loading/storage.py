@@ -347,8 +347,12 @@ class RangeFile(io.RawIOBase):
     """A file of a Storage for libraries that read and seek. least: the fewest bytes to request at a time."""
 
     def __init__(self, storage: Storage, file: DataFile, least: int = 0):
-        self._storage, self._file, self._least = storage, file, least
-        self._position, self._start, self._held = 0, 0, b""
+        self._storage = storage
+        self._file = file
+        self._least = least
+        self._position = 0
+        self._start = 0
+        self._held = b""
 
     def hold(self, start: int, stop: int) -> None:
         """Fetch this range now, in place of the many small requests for its parts."""
@@ -356,7 +360,8 @@ class RangeFile(io.RawIOBase):
 
     def read(self, size: int | None = -1) -> bytes:
         """Return the next bytes; fewer only at the file's end."""
-        start, end = min(self._position, self._file.size), self._file.size
+        start = min(self._position, self._file.size)
+        end = self._file.size
         stop = end if size is None or size < 0 else min(start + size, end)
         if start < stop and not self._start <= start <= stop <= self._start + len(self._held):
             self.hold(start, min(max(stop, start + self._least), end))

@@ -112,7 +112,9 @@ def _finish(partial: Path, folder: Path, tokenizing: Tokenizing | None) -> None:
 
 def _shards(feed: Feed, shard_bytes: int, seed: int, shuffles: bool) -> Iterator[tuple[int, Rows, Array]]:
     """Yield the number, the rows and the samples' numbers of each shard of this rank; the last may be empty. Collective."""
-    index, rank, size = feed.index, feed.ranks.rank, feed.ranks.size
+    index = feed.index
+    rank = feed.ranks.rank
+    size = feed.ranks.size
     spare = feed.memory - index.size / size if feed.caches else feed.memory / 4
     affordable = min(feed.memory / 8, max(spare / 5, 8e6))  # writing holds a shard about four times
     length = max(1, int(min(shard_bytes, affordable) / index.size * index.samples))

@@ -110,7 +110,8 @@ class RowEncoder:
         if notation.unit == "%" and "mean" in column:  # a spreadsheet saves 46% as 0.46, but a person may write 46
             is_far = np.abs(values - column["mean"]) > 10 * column["deviation"] + abs(column["mean"])
             if len(rows := np.flatnonzero(is_far & ~cells.matches(column_cells, "%"))):
-                row, number = int(rows[0]), values[rows[0]]
+                row = int(rows[0])
+                number = values[rows[0]]
                 raise DataError(
                     f"{where(row, name)}: expected a percentage, got {number:g}; write {number:g}% or {number / 100:g}"
                 )
@@ -297,7 +298,8 @@ class Table:
             decimal, text_encoding: as the options of training, if the file needs them.
         Raises: DataError that names a missing column.
         """
-        self.encoding, self.subset = encoding, subset
+        self.encoding = encoding
+        self.subset = subset
         self.features = [*dict.fromkeys(map(source_name, encoding["columns"]))]
         labels = [column["name"] for column in label_columns(encoding["label"])]
         split = [encoding["split"]["name"]] if "split" in encoding and subset != "all" else []
@@ -500,6 +502,7 @@ def frame_chunk(name: str, frame: Any, encoding: Encoding, labelled: bool = True
     """Return all rows of a DataFrame. Raises: DataError that names the cell that does not fit."""
     chunks = [read() for read in Table(frame, encoding, labelled, name=name).parts()]
     xs, targets = zip(*(chunk.take(np.arange(chunk.rows)) for chunk in chunks), strict=True)
-    x, target = np.concatenate(xs), None if targets[0] is None else np.concatenate(targets)
+    x = np.concatenate(xs)
+    target = None if targets[0] is None else np.concatenate(targets)
     unseen = merged_unseen(chunk.unseen for chunk in chunks)
     return Chunk(len(x), lambda index: (x[index], None if target is None else target[index]), unseen)

@@ -221,7 +221,8 @@ def numbers(cells: Cells, notation: Notation, needs_unit: bool = False) -> Parse
 def numbers_and_units(cells: Cells, notation: Notation) -> tuple[ParsedCells, Cells | None]:
     """Return the cells as numbers of any unit, and each cell's unit; None if all numbers are plain."""
     cells = cells.dictionary_decode() if pa.types.is_dictionary(cells.type) else cells
-    units, invalid = None, np.zeros(len(cells), bool)
+    units = None
+    invalid = np.zeros(len(cells), bool)
     if _is_numeric(cells.type) and not pa.types.is_decimal(cells.type):  # a decimal is rounded correctly only from its digits
         floats = cells.cast(pa.float64(), safe=False)
     else:
@@ -267,7 +268,8 @@ def _decorated_numbers(texts: Cells, decimal: str) -> tuple[Cells, Cells]:
     parts = pc.extract_regex(pc.coalesce(pa.array([*TRUTH.values()]).take(truth), texts), _NUMBER[decimal])
     sign, before, inner, digits, after, close = parts.flatten()
     digits = pc.replace_substring(pc.replace_substring_regex(digits, f"[^-+\\deE{decimal}]", ""), ",", ".")
-    signs, units = pc.binary_join_element_wise(sign, inner, close, ""), pc.binary_join_element_wise(before, after, "")
+    signs = pc.binary_join_element_wise(sign, inner, close, "")
+    units = pc.binary_join_element_wise(before, after, "")
     has_exponent = pc.match_substring(digits, "e", ignore_case=True)
     is_percent = pc.equal(units, "%")
     digits = pc.if_else(pc.and_not(is_percent, has_exponent), pc.binary_join_element_wise(digits, "e-2", ""), digits)
@@ -289,7 +291,8 @@ def dates(cells: Cells, notation: Notation) -> ParsedCells:
         seconds = times.astype("datetime64[s]").astype(np.int64)
         return ParsedCells(np.where(np.isnat(times), np.nan, seconds), np.zeros(len(cells), bool))
     coded = _trimmed(cells).dictionary_encode()
-    texts, codes = coded.dictionary, coded.indices.to_numpy()
+    texts = coded.dictionary
+    codes = coded.indices.to_numpy()
     date, hour, minute, second, half = pc.extract_regex(texts, _TIME).flatten()
     hours, minutes, seconds = (np.nan_to_num(numbers(part, Notation()).values) for part in (hour, minute, second))
     hours = np.where(is_blank(half), hours, hours % 12 + 12 * matches(half, "[Pp]"))
@@ -359,7 +362,8 @@ def texts(cells: Cells) -> CodedTexts:
     values = [value.strip() for value in spelled(coded.dictionary).to_pylist()]
     used = np.bincount(codes, minlength=len(values)) > 0  # a DataFrame lists categories that no row has
     if not used.all():
-        codes, values = (np.cumsum(used, dtype=np.int32) - 1)[codes], [values[code] for code in np.flatnonzero(used)]
+        codes = (np.cumsum(used, dtype=np.int32) - 1)[codes]
+        values = [values[code] for code in np.flatnonzero(used)]
     return CodedTexts(codes, values).renamed(values)
 
 
@@ -375,7 +379,8 @@ def categories(cells: Cells, missing: Collection[str], kept: Collection[str] = (
     >>> categories(pa.array(["TRUE", " true", "NA", "-1.0"]), {"NA", "-1"}).values
     ['TRUE', '']
     """
-    coded, kept = texts(cells), set(kept)
+    coded = texts(cells)
+    kept = set(kept)
     missing_numbers = {float(mark) for mark in missing if is_number(mark)}
     truths = {value.lower(): value for value in sorted(coded.values, reverse=True) if value.lower() in TRUTH}
 

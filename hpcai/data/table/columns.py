@@ -61,7 +61,8 @@ def parse(column: Cells, guess: Guess) -> ParsedCells:
 
 def read_head(table: OpenTable, names: Collection[str], rows: int) -> tuple[dict[str, Cells], list[RowBlock] | None]:
     """Return these columns of the first blocks, up to about `rows`; and the blocks if they are all. Raises: DataError."""
-    blocks, remaining = list[RowBlock](), table.blocks()
+    blocks = list[RowBlock]()
+    remaining = table.blocks()
     for read in remaining:
         blocks.append(read())
         if sum(block.rows for block in blocks) >= rows or sum(len(block.columns) * block.rows for block in blocks) > 1 << 22:
@@ -91,7 +92,8 @@ def _stream(table: OpenTable, guesses: dict[str, Guess]) -> WholeColumns:
     position = {name: i for i, name in enumerate(table.names)}
     values = {name: np.empty(0) for name, guess in guesses.items() if guess.kind in ("number", "date") and guess.is_settled}
     parts: dict[str, list[Cells]] = {name: [] for name in guesses if name not in values}
-    row_bytes, free = _NUMBER_BYTES * len(values) + 8 * len(parts) + _ROW_BYTES, available()
+    row_bytes = _NUMBER_BYTES * len(values) + 8 * len(parts) + _ROW_BYTES
+    free = available()
     plain = tuple(position[name] for name in values if guesses[name].kind == "number" and not guesses[name].notation.fields)
     sizes = Counter[str]()
     notes = dict[str, None]()
@@ -146,7 +148,8 @@ def in_threads(work: Callable[[Any], T], blocks: Iterable[Any], ahead: int = 2) 
 
 def locate(table: OpenTable, rows: Collection[int]) -> dict[int, str]:
     """Return the place of these rows in the file, as in "line 7". The table is read again up to the last of them."""
-    places, begin = dict[int, str](), 0
+    places = dict[int, str]()
+    begin = 0
     for read in table.blocks():
         if begin > max(rows, default=-1):
             break

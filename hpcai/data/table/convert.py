@@ -36,7 +36,8 @@ class JudgedTable(NamedTuple):
 
 def judge_of(table: OpenTable, roles: ColumnRoles, options: DataOptions) -> columns.Judge:
     """Return the function that guesses the kinds of columns. The first rows of all columns count for the decimal marks."""
-    delimiter, head = table.dialect.delimiter if table.dialect else "", dict[str, Cells]()
+    delimiter = table.dialect.delimiter if table.dialect else ""
+    head = dict[str, Cells]()
     described = [*roles.like["columns"], roles.like["label"]] if roles.like else []
     trained = {column["name"]: Notation.of(column, ()) for column in described}
 
@@ -66,9 +67,12 @@ def convert_columns(
     guesses = {name: whole.guesses.get(name) or Guess("ignore", roles.kinds[name][1]) for name in table.names}
     problems = [entry.problem for entry in guesses.values() if entry.problem]
     like = {column["name"]: column for column in (*roles.like["columns"], roles.like["label"])} if roles.like else {}
-    values, coded, by_label = whole.values, dict[str, CodedTexts](), dict[str, Labels]()
+    values = whole.values
+    coded = dict[str, CodedTexts]()
+    by_label = dict[str, Labels]()
     for name, entry in guesses.items():
-        column, kept = whole.cells.pop(name, None), like.get(name, {}).get("values", ())
+        column = whole.cells.pop(name, None)
+        kept = like.get(name, {}).get("values", ())
         if entry.problem or (column is None and name not in values):
             values.pop(name, None)
         elif name in roles.labels and column is None:
@@ -82,7 +86,8 @@ def convert_columns(
         elif entry.kind != "ignore" and column is not None:
             values[name] = columns.parse(column, entry).values
     named = coded | {name: label.names for name, label in by_label.items() if label.names and label.numbers is None}
-    keys, weights = _split_keys(roles, guesses, values, coded, problems), _weights(roles, guesses, values, problems)
+    keys = _split_keys(roles, guesses, values, coded, problems)
+    weights = _weights(roles, guesses, values, problems)
     _leave_out_indices(guesses, values, roles, bool(coded))
     problems = _with_joined_headers(table, problems) + _missing_cells(values, by_label, options)
     for name, label in by_label.items():
@@ -207,7 +212,8 @@ def _missing_cells(values: Mapping[str, Array], by_label: Mapping[str, Labels], 
 
 def _number_features(name: str, values: Array, guesses: dict[str, Guess], like: Mapping[str, Any]) -> list[NumberColumn]:
     """Return the features of a column of numbers or dates, and add them and the missing cells to the column's reason."""
-    entry, missing = guesses[name], np.count_nonzero(np.isnan(values))
+    entry = guesses[name]
+    missing = np.count_nonzero(np.isnan(values))
     reasons = [entry.reason, f"{missing / len(values):.1%} missing, taken for the mean" * bool(missing)]
     features = [NumberColumn({"name": name, "kind": "number"} | entry.notation.fields, values)]
     if entry.kind == "date":

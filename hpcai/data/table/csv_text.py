@@ -85,7 +85,8 @@ def open_text(path: Path, expected: Collection[str], encoding: str, has_header: 
     notes = [f"its text is {encoding.upper()}"] if encoding in _BY_MARK.values() else []
     utf8 = _as_utf8(path, top, 0)
     if utf8 is not top:
-        encoding, notes = WINDOWS, [_WINDOWS_NOTE]
+        encoding = WINDOWS
+        notes = [_WINDOWS_NOTE]
     lines = io.StringIO(utf8.decode().removeprefix("\ufeff"), newline="").readlines()
     if "\0" in "".join(lines[:1]):
         raise DataError(f"{path} line 1 has a null character; is it a table?")
@@ -164,7 +165,9 @@ NumberedRows = list[tuple[int, list[str]]]
 def _choose_delimiter(path: Path, lines: list[str], declared: str, expected: Collection[str]) -> tuple[str, NumberedRows]:
     """Return the delimiter and the first rows. The delimiter gives the most expected names, and rows of one width."""
     header_score = header_scorer(expected)
-    text, scored, failure = "".join(lines[:TOP_ROWS]), [], None
+    text = "".join(lines[:TOP_ROWS])
+    scored = []
+    failure = None
     for delimiter in [declared] if declared else [mark for mark in _DELIMITERS if mark in text or mark == ","]:
         try:
             rows = [*islice(((n, row) for n, row in _split(lines, Dialect(delimiter)) if "".join(row).strip()), TOP_ROWS)]
@@ -202,7 +205,9 @@ def _split(lines: list[str], dialect: Dialect) -> Iterator[tuple[int, list[str]]
 
 def _open_arff(path: Path, encoding: str) -> TextTable:
     """Read the header of an ARFF file, which names the columns and declares the nominal ones."""
-    names, nominal, count = list[str](), list[str](), 0
+    names = list[str]()
+    nominal = list[str]()
+    count = 0
     for line, block, _, _ in _cut(path, Dialect(SPACES, encoding), 0, BLOCK_BYTES):
         for count, text in enumerate(io.StringIO(_as_utf8(path, block, line).decode(), newline=""), line + 1):
             if attribute := _ATTRIBUTE.match(text):
@@ -228,8 +233,11 @@ def _cut(path: Path, dialect: Dialect, skipped: int, size: int) -> Iterator[tupl
     (Polychronopoulos and Kuck, 1987).
     """
     with opened(path) as content:
-        read, total = _reader(path, content, dialect.encoding), _size(content)
-        rest, line, ended = b"", 0, False
+        read = _reader(path, content, dialect.encoding)
+        total = _size(content)
+        rest = b""
+        line = 0
+        ended = False
         while not ended:
             left = total - content.tell() if total else sys.maxsize
             more, ended = read(max(len(rest), 4, left + 1 if left <= size else 0, min(size, max(size, left) // BLOCK_DIVISOR)))
@@ -237,13 +245,16 @@ def _cut(path: Path, dialect: Dialect, skipped: int, size: int) -> Iterator[tupl
             end = len(rest) if ended else _end_of_rows(rest, dialect)
             if len(rest) - end > MAX_ROW_BYTES:
                 raise DataError(f"{path} has a row of more than {MAX_ROW_BYTES:,} bytes after line {line}; is a quote missing?")
-            block, rest = rest[:end], rest[end:]
+            block = rest[:end]
+            rest = rest[end:]
             if b"\0" in block:
                 where = line + count_lines(block[: block.index(b"\0")]) + 1
                 raise DataError(f"{path} line {where} has a null character; is it a table?")
-            first, line = line, line + count_lines(block)
+            first = line
+            line = line + count_lines(block)
             if first < skipped:
-                block, first = b"".join(block.splitlines(keepends=True)[skipped - first :]), skipped
+                block = b"".join(block.splitlines(keepends=True)[skipped - first :])
+                first = skipped
             if block or ended:
                 yield first, block, content.tell() / total if total else 1.0, ended
 
@@ -283,7 +294,8 @@ def count_lines(text: bytes) -> int:
 
 def _parse(table: TextTable, line: int, block: bytes, fraction: float, is_last: bool, numeric: tuple[int, ...]) -> RowBlock:
     """Return the cells of a block as strings, or as f64 at the positions `numeric` if Arrow can parse them. Raises: DataError."""
-    dialect, width = table.dialect, len(table.header.names)
+    dialect = table.dialect
+    width = len(table.header.names)
     text = _as_utf8(table.path, block, line)
     notes = () if text is block else (_WINDOWS_NOTE,)
     is_plain = not dialect.is_arff and dialect.delimiter != SPACES and dialect.delimiter.isascii()
@@ -339,9 +351,14 @@ def _irregular_rows(table: TextTable, line: int, text: bytes, is_last: bool) -> 
 
     Returns: the rows, and notes for the user. Raises: DataError for any other row of the wrong width.
     """
-    names, rows, notes, footer = table.header.names, NumberedRows(), list[str](), NumberedRows()
-    width, named = len(names), max((i + 1 for i, name in enumerate(names) if name), default=len(names))
-    lines, number = io.StringIO(text.decode(), newline="").readlines(), 0
+    names = table.header.names
+    rows = NumberedRows()
+    notes = list[str]()
+    footer = NumberedRows()
+    width = len(names)
+    named = max((i + 1 for i, name in enumerate(names) if name), default=len(names))
+    lines = io.StringIO(text.decode(), newline="").readlines()
+    number = 0
     if any(len(text) > MAX_COLUMNS and text.count(table.dialect.delimiter) >= MAX_COLUMNS for text in lines):
         raise DataError(f"{table.path} has a line of more than {MAX_COLUMNS:,} cells where the header has fewer")
     try:

@@ -97,7 +97,8 @@ def dense_features(numbers: list[NumberColumn], categories: Sequence[CategoryCol
     names = [column.fields["name"] for column in numbers]
     columns = [column.fields.get("date", column.fields["name"]) for column in numbers]
     one_hot = _one_hot_columns(categories, rows)
-    width, count = len(names) + sum(len(column["values"]) for column in one_hot), len(rows.train) + len(rows.others)
+    width = len(names) + sum(len(column["values"]) for column in one_hot)
+    count = len(rows.train) + len(rows.others)
     if 4 * count * (width - len(names)) > available():
         raise DataError(f"one-hot, the table has {width:,} features in each of {count:,} rows, more than fit into memory")
     x, encoding, warnings = _standardized(numbers, rows, width)
@@ -149,7 +150,8 @@ def hashed_features(
 
     is_raw: see `hashed_keys`.
     """
-    names, z = [column.fields["name"] for column in numbers], np.zeros((count, len(numbers)), np.float32)
+    names = [column.fields["name"] for column in numbers]
+    z = np.zeros((count, len(numbers)), np.float32)
     (z[rows.train], z[rows.others]), encoding, warnings = _standardized(numbers, rows, len(names))
     described = [_hashed_column(column, is_raw) for column in categories]
     keys = {column.name: hashed_keys(column.texts, fields, is_raw) for column, fields in zip(categories, described, strict=True)}
@@ -250,8 +252,10 @@ def leakage_warnings(x: Array, y: Array, names: list[str], columns: list[str]) -
     y: (n,) numbers; names, columns: see TableFeatures.
     """
     step = -(-len(x) // max(1000, _COMPARED_CELLS // x.shape[1]))
-    x, y = np.ascontiguousarray(x[::step]), y[::step]
-    target, warnings = y - y.mean(), []
+    x = np.ascontiguousarray(x[::step])
+    y = y[::step]
+    target = y - y.mean()
+    warnings = []
     for group in column_groups(*x.shape):
         z = x[:, group].astype(np.float64)
         z -= z.mean(0)
@@ -271,16 +275,22 @@ def _standardized(
     """Return (train, others), each (rows, width) f32 with the standardized numbers first; each column's encoding; and
     warnings.
     """
-    encoding, constant, outliers = list[dict[str, Any]](), list[str](), list[str]()
-    parts, count = list[tuple[slice, Array, Array]](), len(numbers[0].values) if numbers else 0
+    encoding = list[dict[str, Any]]()
+    constant = list[str]()
+    outliers = list[str]()
+    parts = list[tuple[slice, Array, Array]]()
+    count = len(numbers[0].values) if numbers else 0
     groups = column_groups(count, len(numbers))
     taken = ([numbers.pop(0) for _ in range(group.stop - group.start)] for group in groups)
 
     def fit(some: list[NumberColumn]) -> tuple[list[dict[str, Any]], Scale, Array, Array]:
-        fields, train, others = [column.fields for column in some], _gather(some, rows.train), _gather(some, rows.others)
+        fields = [column.fields for column in some]
+        train = _gather(some, rows.train)
+        others = _gather(some, rows.others)
         some.clear()
         is_known = all("mean" in column for column in fields)
-        scale, z = scale_of(fields) if is_known else fit_scale(train), np.empty(train.shape, np.float32)
+        scale = scale_of(fields) if is_known else fit_scale(train)
+        z = np.empty(train.shape, np.float32)
         for part in column_groups(16 * len(fields), len(z)):  # parts that stay in the cache
             z[part] = scale.apply(train[part])
         return fields, scale, z, others

@@ -247,9 +247,11 @@ def with_labels(name: str, frame: Any, y: Any, labels: Sequence[str] = ()) -> An
     if hasattr(y, "columns"):
         own, targets = _frame_columns(y)
     elif np.ndim(y) == 2:
-        own, targets = [f"y{i + 1}" for i in range(np.shape(y)[1])], [column_cells(part) for part in np.asarray(y).T]
+        own = [f"y{i + 1}" for i in range(np.shape(y)[1])]
+        targets = [column_cells(part) for part in np.asarray(y).T]
     else:
-        own, targets = [str(getattr(y, "name", None) or "y")], [column_cells(y)]
+        own = [str(getattr(y, "name", None) or "y")]
+        targets = [column_cells(y)]
     if labels and len(labels) != len(targets):
         raise DataError(f"{name}: expected {len(labels)} labels for each row, got y of shape {np.shape(y)}")
     if len(matches := match_names(labels, own)) == len(own):

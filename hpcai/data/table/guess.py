@@ -238,7 +238,8 @@ def _are_seasons(column: Cells) -> bool:
 
 def _are_counted_dates(name: str, values: Array) -> bool:
     """Return whether numbers are dates: 20240331 in a column called so, or milliseconds since 1970 as pandas writes JSON."""
-    low, high = np.fmin.reduce(values), np.fmax.reduce(values)
+    low = np.fmin.reduce(values)
+    high = np.fmax.reduce(values)
     is_named = high > 1e7 and _DATE_NAME.search(name) is not None
     if is_named and 1800_00_00 < low <= high < 2200_00_00:
         return True
@@ -321,12 +322,14 @@ def are_strays(column: Cells, read: NumberCells) -> bool:
 
 def _guess_text(column: Cells, notation: Notation, options: DataOptions) -> Guess:
     """Return whether texts are categories. A model that hashes them takes any number."""
-    hashes, too_many = options.hash_bits > 0, f"more than {MAX_CATEGORIES:,} different texts; --model logistic or fm takes them"
+    hashes = options.hash_bits > 0
+    too_many = f"more than {MAX_CATEGORIES:,} different texts; --model logistic or fm takes them"
     if not hashes and cells.count_different(column) > 2 * MAX_CATEGORIES:
         return Guess("ignore", too_many)
     coded = cells.categories(column, missing_texts(options))
     counts = coded.counts * np.array([bool(value) for value in coded.values])
-    different, present = int(np.count_nonzero(counts)), int(counts.sum())
+    different = int(np.count_nonzero(counts))
+    present = int(counts.sum())
     if max(map(len, coded.values)) > MAX_NAME_CHARS:
         return Guess("ignore", "long texts")
     if len(coded.values) == 1:
@@ -351,7 +354,8 @@ def refusal(table: str, problems: list[Problem], places: Mapping[int, str], opti
     if len(problems) == 1:
         message = f"{table}{' ' if problems[0].column or problems[0].row >= 0 else ': '}{described(problems[0])}"
     else:
-        shown, hidden = problems[:_SHOWN_PROBLEMS], [problem.column for problem in problems[_SHOWN_PROBLEMS:]]
+        shown = problems[:_SHOWN_PROBLEMS]
+        hidden = [problem.column for problem in problems[_SHOWN_PROBLEMS:]]
         listed = " ".join(f"({i}) {described(problem)}." for i, problem in enumerate(shown, 1))
         message = f"{table} has {len(problems)} problems. {listed}" + f" Also: {name_list(hidden)}." * bool(hidden)
     if any(problem.options is None for problem in problems):

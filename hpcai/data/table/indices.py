@@ -43,7 +43,8 @@ def why_index(name: str, values: Array) -> str:
     first = values[:1000]
     if not (first == np.floor(first)).all():
         return ""
-    low, high = values.min(), values.max()
+    low = values.min()
+    high = values.max()
     are_years = low > 1500 and high < 2200
     if not is_named and (high - low != len(values) - 1 or len(values) < MIN_INDEX_ROWS or are_years):
         return ""
@@ -56,7 +57,8 @@ def why_index(name: str, values: Array) -> str:
 
 def number_warning(name: str, values: Array, is_guessed: bool) -> str:
     """Return a warning if a column of numbers seems to hold identifiers, or a number that stands for a missing value."""
-    low, high = np.fmin.reduce(values), np.fmax.reduce(values)
+    low = np.fmin.reduce(values)
+    high = np.fmax.reduce(values)
     for end in {low, high} & {*_SENTINELS}:
         others = values[np.isfinite(values) & (values != end)] * np.sign(end)
         if len(others) and others.max() < abs(end) / 2:
@@ -71,7 +73,8 @@ def number_warning(name: str, values: Array, is_guessed: bool) -> str:
             return (
                 f"its numbers are read as a quantity; if they name the rows, give --ignore-columns {shlex.quote(printable(name))}"
             )
-        quoted, kind = shlex.quote(printable(name)), shlex.quote(printable(f"{name}=category"))
+        quoted = shlex.quote(printable(name))
+        kind = shlex.quote(printable(f"{name}=category"))
         return f"its numbers are read as a quantity; if they are names, give --columns {kind} or --group-column {quoted}"
     if is_guessed and name in ("X", "V1", "column1") and (np.diff(values) >= 1).all() and not (values % 1).any():
         return f"its numbers rise from row to row; if it is an index, give --columns {name}=ignore"

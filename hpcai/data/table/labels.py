@@ -90,13 +90,15 @@ def _as_target(number: Guess) -> Guess:
 
 def _class_problem(name: str, column: Cells, coded: CodedTexts, is_requested: bool) -> Problem | None:
     """Return why texts are no classes; None if they are."""
-    values, limit = [value for value in coded.values if value], MAX_REQUESTED_CLASSES if is_requested else MAX_CLASSES
+    values = [value for value in coded.values if value]
+    limit = MAX_REQUESTED_CLASSES if is_requested else MAX_CLASSES
     if long := next((value for value in values if len(value) > MAX_NAME_CHARS), ""):
         row = int(np.argmax(coded.codes == coded.values.index(long)))
         return Problem(name, f"{quote_cell(long)} is too long for a name; expected at most {MAX_NAME_CHARS} characters", row)
     if is_requested and len(values) <= limit:
         return None
-    different, present = len(values), int(np.count_nonzero(np.array([*map(bool, coded.values)])[coded.codes]))
+    different = len(values)
+    present = int(np.count_nonzero(np.array([*map(bool, coded.values)])[coded.codes]))
     has_digits = different > FEW_CLASSES and all(re.match(r"\W{0,3}\d(?!\d*\s*-\s*\d+$)", value) for value in values)
     if different > limit or (different > 5 and 2 * different > present) or (has_digits and 5 * different > present):
         advice = f"--task classification takes up to {MAX_REQUESTED_CLASSES:,} classes"
@@ -141,7 +143,8 @@ def encode_labels(labels: Labels, train: Array, others: Array, options: DataOpti
     """Return the targets of these rows. like: the label in an earlier run, whose scale it keeps. Raises: DataError."""
     if labels.numbers is not None and options.task == "regression" and like.get("kind") == "number":
         scale = scale_of([like])
-        encoding, unit = {"kind": "number"} | scale.described(0), float(np.ldexp(scale.deviation[0], scale.exponent[0]))
+        encoding = {"kind": "number"} | scale.described(0)
+        unit = float(np.ldexp(scale.deviation[0], scale.exponent[0]))
         return Targets(
             encoded(labels.numbers[train], like), encoded(labels.numbers[others], like), 0, unit, encoding, "regression"
         )

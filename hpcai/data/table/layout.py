@@ -132,7 +132,8 @@ def find_header(grid: Grid, expected: Collection[str], has_header: bool = True, 
     at = best if hits[best] and not (best > plain and _is_data(grid[best], grid[best + 1 :], grid[plain:best])) else plain
     if at > plain and filled[plain] >= usual and _is_data(grid[plain], grid[at + 1 :]):  # a row of data is no title
         at = plain
-    names, below = names_in(grid[at], expected), grid[at + 1 :]
+    names = names_in(grid[at], expected)
+    below = grid[at + 1 :]
     while len(names) > width and not names[-1]:
         names.pop()
     if len(names) < width and below and not any("".join(row[len(names) :]).strip() for row in below):
@@ -217,7 +218,8 @@ def without_footer(block: RowBlock, is_whole: bool, keeps_gaps: bool = False, by
     is_whole: whether it is the only block, so that sums can be compared. keeps_gaps: whether a row may lack any cells.
     by_name: whether a name such as Total suffices, as it did for the run of an earlier version.
     """
-    end, notes = block.rows, list[str]()
+    end = block.rows
+    notes = list[str]()
     lowest = max(block.rows - _MAX_FOOTER_ROWS, _MIN_ROWS_ABOVE_TOTAL * is_whole) if len(block.columns) > 1 else block.rows
     for last in range(block.rows - 1, lowest - 1, -1):
         row = [cells.cell_at(column, last) for column in block.columns[:TOP_ROWS]]
@@ -280,7 +282,8 @@ def _summarizes(block: RowBlock, row: int, may_be_mean: bool) -> bool:
         numbers += 1
         for decimal in ".,":
             values = cells.numbers_and_units(column[: row + 1], Notation(decimal))[0].values
-            above, last = values[:-1][~np.isnan(values[:-1])], abs(values[-1])
+            above = values[:-1][~np.isnan(values[:-1])]
+            last = abs(values[-1])
             with np.errstate(over="ignore", invalid="ignore"):
                 is_sum = abs(above.sum() - values[-1]) <= 1e-4 * last and last > 2 * abs(above).max(initial=0)
                 is_mean = may_be_mean and abs(above.sum() / max(1, len(above)) - values[-1]) <= 2e-3 * last

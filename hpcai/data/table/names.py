@@ -9,7 +9,8 @@ from typing import Any
 
 from hpcai.core.text import printable
 
-_SHOWN, _SHOWN_OF_NAME = 30, 60
+_SHOWN = 30
+_SHOWN_OF_NAME = 60
 
 _MAX_COMMAS = 20
 """The most commas in a name that a list of names can hold."""
@@ -35,7 +36,9 @@ def unique_names(names: Sequence[str]) -> list[str]:
     >>> unique_names(["a", "", "a", "a.1"])
     ['a', 'column2', 'a.2', 'a.1']
     """
-    taken, last_number, unique = set(names), dict[str, int](), []
+    taken = set(names)
+    last_number = dict[str, int]()
+    unique = []
     for position, name in enumerate(names):
         base = candidate = name or numbered(position)
         if base in last_number or (not name and base in taken):
@@ -99,7 +102,8 @@ def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str
         similar = by_case.get(_loose(name).casefold(), [])
         return by_loose_name.get(similar[0] if len(similar) == 1 else _loose(name))
 
-    columns, unknown = [], []
+    columns = []
+    unknown = []
     while remaining:
         joined = [",".join(remaining[:count]) for count in range(1, min(len(remaining), _MAX_COMMAS + 1) + 1)]
         count = max((i + 1 for i, name in enumerate(joined) if find(name) is not None), default=0)

@@ -50,7 +50,8 @@ def read_tables(name: str, files: SplitFiles, options: DataOptions) -> Dataset:
     table = opened[0].table
     if not table.header.is_data:
         return _read_parts(name, opened, options)
-    names, label = table.header.names, str(options.label)
+    names = table.header.names
+    label = str(options.label)
     if not re.fullmatch(r"column\d+", label):
         label = numbered(names.index(label) if label in names else len(names) - 1)
     text = (
@@ -349,7 +350,8 @@ def _build_dataset(
     if options.hash_bits:
         count, width = x.train.shape
         matrix = CsrMatrix(x.train.reshape(-1), np.arange(count + 1) * width, np.zeros(count))
-        dataset, leaks = sparse_dataset(name, matrix, y, rows, 1 << options.hash_bits), tuple[str, ...]()
+        dataset = sparse_dataset(name, matrix, y, rows, 1 << options.hash_bits)
+        leaks = tuple[str, ...]()
     else:
         dataset = Dataset(name, x.train, y.train, x.test, y.test, (x.train.shape[1],), y.classes, target_unit=y.unit)
         dataset = split_off_validation(dataset, rows.held)

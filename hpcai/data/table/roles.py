@@ -92,7 +92,8 @@ def find_roles(table: OpenTable, options: DataOptions) -> ColumnRoles:
     group, time, weight = (find([name])[0] if name else "" for name in (options.group, options.time, options.weight))
     if group and time:
         raise DataError("--group-column and --time-column each decide the test rows; give one of them")
-    ignored, categorical = find(options.ignore), find(options.categorical)
+    ignored = find(options.ignore)
+    categorical = find(options.categorical)
     if both := sorted({*ignored} & {*categorical}):
         raise DataError(f"column {both[0]!r} is given to both --categorical-columns and --ignore-columns")
     for label in labels:
@@ -157,7 +158,8 @@ def _followed_encoding(options: DataOptions, names: Sequence[str], labels: list[
 
 def _kinds_like(like: dict[str, Any], names: Sequence[str], labels: Sequence[str]) -> dict[str, tuple[str, str]]:
     """Return the kinds that the columns had in an earlier run."""
-    kinds, label = dict.fromkeys(names, "ignore"), like["label"]
+    kinds = dict.fromkeys(names, "ignore")
+    label = like["label"]
     for column in like["columns"]:
         kind = f"date:{column.get('order', '')}" if "date" in column else "number" if column["kind"] == "number" else "category"
         kinds[source_name(column)] = kind

@@ -76,7 +76,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace, comm: Communicator) -> None:
     """Train the tokenizer and write its file. Collective. Raises: UsageError, DataError, OSError, on all ranks."""
-    output, special = Path(arguments.output), arguments.special_token
+    output = Path(arguments.output)
+    special = arguments.special_token
     _check_special_tokens(special, arguments.vocab_size)
     ranks = CommunicatorRanks(comm)
     texts = ranks.on_root(lambda: _checked_listing(arguments, output), "listing the files")
@@ -122,7 +123,9 @@ def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter
     """
     comm = ranks.comm
     limit = min(MAX_WORD_BYTES, available() // max(MERGING_COST, COUNTING_COST * comm.split_by_node().size))
-    counts, known, nbytes = Counter[str](), 0, 0
+    counts = Counter[str]()
+    known = 0
+    nbytes = 0
 
     def check_size() -> None:
         nonlocal known, nbytes

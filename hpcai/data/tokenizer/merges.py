@@ -61,8 +61,10 @@ def learn(text: Array, counts: Array, most: int, min_frequency: int) -> Iterator
     >>> [merges.tolist() for merges in learn(np.array([7, 7, 7, 9, NONE], np.int32), np.array([5]), 9, 1)]
     [[[7, 7], [7, 9], [256, 257]]]
     """
-    size, word_ends = len(text), np.flatnonzero(text == NONE)
-    before, after = np.arange(-1, size - 1, dtype=np.int32), np.arange(1, size + 1, dtype=np.int32)
+    size = len(text)
+    word_ends = np.flatnonzero(text == NONE)
+    before = np.arange(-1, size - 1, dtype=np.int32)
+    after = np.arange(1, size + 1, dtype=np.int32)
     before[word_ends[:-1] + 1] = after[word_ends - 1] = after[word_ends] = NONE
     weight = np.repeat(counts, np.diff(word_ends, prepend=-1))
     positions = _Positions(np.full(size, NONE, np.int32), before, after, text, weight)
@@ -103,7 +105,8 @@ def _merge_into(merges, positions, pairs, first_token, min_frequency):
         merges[i, 0], merges[i, 1] = pairs.tokens[pair] >> 32, pairs.tokens[pair] & 0xFFFFFFFF
         entry = pairs.ends[pair, 0]
         while entry:
-            at, entry = np.int64(pairs.entries[entry, 0]), pairs.entries[entry, 1]
+            at = np.int64(pairs.entries[entry, 0])
+            entry = pairs.entries[entry, 1]
             if positions.pair[at] == pair:
                 _join(positions, pairs, at, first_token + i)
     return len(merges)
@@ -113,7 +116,8 @@ def _merge_into(merges, positions, pairs, first_token, min_frequency):
 def _join(positions, pairs, at, token):
     """Replace the token at this position and the next token by the new token."""
     second = positions.after[at]
-    before, after = np.int64(positions.before[at]), positions.after[second]
+    before = np.int64(positions.before[at])
+    after = positions.after[second]
     for old in (before, at, np.int64(second)):
         if old != NONE and positions.pair[old] != NONE:
             pairs.frequency[positions.pair[old]] -= positions.weight[at]
@@ -155,7 +159,8 @@ def _enter(positions, pairs, at, pair):
 @compiled
 def _pop_most_frequent(pairs, min_frequency):
     """Put the new pairs into the heap, and take the best pair out; NONE if no pair is frequent enough."""
-    heap, sizes = pairs.heap, pairs.sizes
+    heap = pairs.heap
+    sizes = pairs.sizes
     for pair in range(sizes[1], sizes[0]):
         if pairs.frequency[pair] >= min_frequency:
             sizes[3] += 1
@@ -163,7 +168,8 @@ def _pop_most_frequent(pairs, min_frequency):
     sizes[1] = sizes[0]
     top = np.int64(0)
     while sizes[3]:
-        count, pair = heap[0, 0], heap[0, 2]
+        count = heap[0, 0]
+        pair = heap[0, 2]
         if count > pairs.frequency[pair] >= min_frequency:
             _sift(heap, sizes[3], top, pairs.frequency[pair], pairs.tokens[pair], pair)
             continue

@@ -60,14 +60,17 @@ def texts(sizes: Sequence[tuple[Path, int]], part: slice) -> Iterator[str]:
     """
     end = 0
     for path, size in sizes:
-        begin, end = end, end + size
-        start, stop = max(part.start, begin) - begin, min(part.stop, end) - begin
+        begin = end
+        end = end + size
+        start = max(part.start, begin) - begin
+        stop = min(part.stop, end) - begin
         if start >= stop:
             continue
         with files.open_regular(path) as file:
             kind = files.kind_of(file.read(16))
             if not kind:
-                start, stop = _next_cut(path, file, start), _next_cut(path, file, stop)
+                start = _next_cut(path, file, start)
+                stop = _next_cut(path, file, stop)
                 file.seek(start)
                 yield from _pieces(path, file, start, stop)
                 continue
@@ -96,7 +99,8 @@ def _pieces(path: Path, content: BinaryIO, start: int, stop: int) -> Iterator[st
     pending = b""
     while more := content.read(min(PIECE_BYTES, stop - start - len(pending))):
         if cut := _CUT.search(more):
-            piece, pending = pending + more[: cut.start()], more[cut.start() :]
+            piece = pending + more[: cut.start()]
+            pending = more[cut.start() :]
             yield _decoded(path, piece, start)
             start += len(piece)
         else:
@@ -163,7 +167,8 @@ def split(text: str) -> list[str]:
         matches = apostrophes[apostrophes + len(ending) < len(points)]
         for offset, letter in enumerate(ending, 1):
             matches = matches[points[matches + offset] == ord(letter)]
-        begins[matches + 1], begins[matches + 1 + len(ending)] = False, True
+        begins[matches + 1] = False
+        begins[matches + 1 + len(ending)] = True
     return np.insert(points, np.flatnonzero(begins[1:-3]) + 1, 0).tobytes().decode("utf-32-le").split("\0")
 
 

@@ -64,7 +64,9 @@ def content(weights: Weights, cached: bool = False) -> bytes:
 
 def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
     """Add the model's layers, and return their outputs for samples x. Raises: UsageError for a layer of an unknown kind."""
-    parameters, is_image, skipped = Parameters(graph, weights), False, []
+    parameters = Parameters(graph, weights)
+    is_image = False
+    skipped = []
     for i, layer in enumerate(weights.described.build().layers):
         shape = layer.settings.get("shape", ())
         if layer.kind == "linear":
@@ -77,7 +79,8 @@ def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
             tile = [layer.settings["size"]] * 2
             x = graph.add(POOLS[layer.kind], x, kernel_shape=tile, strides=tile)
         elif layer.kind == "global_avg_pool":
-            x, is_image = graph.add("Flatten", graph.add("GlobalAveragePool", x)), False
+            x = graph.add("Flatten", graph.add("GlobalAveragePool", x))
+            is_image = False
         elif layer.kind == "fork":
             skipped.append(x)
         elif layer.kind == "switch":
@@ -89,9 +92,11 @@ def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
         elif layer.kind in ACTIVATIONS:
             x = graph.add(ACTIVATIONS[layer.kind], x)
         elif layer.kind == "reshape" and len(shape) == 1:
-            x, is_image = graph.add("Flatten", graph.add("Transpose", x, perm=[0, 2, 3, 1]) if is_image else x), False
+            x = graph.add("Flatten", graph.add("Transpose", x, perm=[0, 2, 3, 1]) if is_image else x)
+            is_image = False
         elif layer.kind in ("reshape", "channels_last") and len(shape) == 3 and i == 0:
-            x, is_image = _images(graph, x, weights.described.inputs.shape, shape, layer.kind == "channels_last"), True
+            x = _images(graph, x, weights.described.inputs.shape, shape, layer.kind == "channels_last")
+            is_image = True
         else:
             raise UsageError(f"{weights.path} has the layer {layer.name}, which --to onnx does not know; take --to safetensors")
     return x

@@ -41,11 +41,13 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
     cached: the graph also takes the keys and values of earlier tokens, (batch, heads, past, head width), and returns the keys and
     values of all tokens so far.
     """
-    nodes, tokens = _Gpt(graph, weights), graph.input("input_ids", np.int64, "batch", "length")
+    nodes = _Gpt(graph, weights)
+    tokens = graph.input("input_ids", np.int64, "batch", "length")
     empty_past = empty_cache(weights, 1) if cached else {}
     past = [graph.input(name, np.float32, "batch", x.shape[1], "past", x.shape[3]) for name, x in empty_past.items()]
     window = _window(graph, tokens, past[0] if cached else None)
-    x, present = nodes.embedding(window), list[str]()
+    x = nodes.embedding(window)
+    present = list[str]()
     for i in range(nodes.model.layers):
         name = f"block{i + 1}"
         y, keys_values = nodes.attention(f"{name}/attention", x, window, past[2 * i : 2 * i + 2])
@@ -70,7 +72,8 @@ def empty_cache(weights: Weights, rows: int) -> dict[str, Array]:
 
 def _window(graph: Graph, tokens: str, keys: str | None) -> Window:
     """Return the window of tokens that follow the cached `keys`; None if there are no earlier tokens."""
-    zero, one = graph.constant(np.int64(0)), graph.constant(np.int64(1))
+    zero = graph.constant(np.int64(0))
+    one = graph.constant(np.int64(1))
     shape = graph.add("Shape", tokens)
     begin = zero if keys is None else graph.add("Gather", graph.add("Shape", keys), graph.constant(np.int64(2)))
     end = graph.add("Add", begin, graph.add("Gather", shape, one))
@@ -85,7 +88,8 @@ class _Gpt:
     """The layers of nn/gpt.py as nodes."""
 
     def __init__(self, graph: Graph, weights: Weights):
-        self.graph, self.parameters = graph, Parameters(graph, weights)
+        self.graph = graph
+        self.parameters = Parameters(graph, weights)
         self.model = weights.described.transformer
         self.gelu = GELUS[self.model.gelu]
 
@@ -98,7 +102,8 @@ class _Gpt:
 
     def norm(self, name: str, x: str) -> str:
         """Return LayerNorm of each row, or RMSNorm, which has no bias."""
-        add, weight = self.graph.add, self.parameters.vector(f"{name}.weight")
+        add = self.graph.add
+        weight = self.parameters.vector(f"{name}.weight")
         if self.model.norm == "layer":
             return add("LayerNormalization", x, weight, self.parameters.vector(f"{name}.bias"), epsilon=EPSILON)
         square = add("ReduceMean", add("Mul", x, x), self.graph.constant(np.array([1])))
@@ -112,7 +117,8 @@ class _Gpt:
 
     def attention(self, name: str, x: str, window: Window, past: list[str]) -> tuple[str, list[str]]:
         """Return an attention branch, and the keys and values of all tokens so far, (batch, heads, total, head width)."""
-        graph, add = self.graph, self.graph.add
+        graph = self.graph
+        add = self.graph.add
         heads = self.model.heads
         head_width = self.model.head_width
         x = self.parameters.product(self.norm(f"{name}/norm", x), f"{name}/qkv", transposed=True)

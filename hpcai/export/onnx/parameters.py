@@ -17,13 +17,15 @@ class Parameters:
     """The parameters of a model by name. All sizes come from their shapes."""
 
     def __init__(self, graph: Graph, weights: Weights):
-        self.graph, self.group = graph, weights.described.group
+        self.graph = graph
+        self.group = weights.described.group
         arrays = weights.arrays
         self.arrays = {name: x if f"{name}.scale" in arrays else x.astype(np.float32) for name, x in arrays.items()}
 
     def product(self, x: str, layer: str, transposed: bool = False) -> str:
         """Return x W + b for rows x. transposed: the parameter is W^T."""
-        weight, bias = f"{layer}.weight", self._bias(layer)
+        weight = f"{layer}.weight"
+        bias = self._bias(layer)
         return self.graph.add("Gemm", self.rounded_input(x, weight), self.matrix(weight), bias, transB=int(transposed))
 
     def scores(self, x: str, name: str) -> str:
@@ -32,7 +34,8 @@ class Parameters:
 
     def convolution(self, x: str, layer: str, kernel: int, pad: int, stride: int = 1) -> str:
         """Return the convolution of images, (batch, channels, height, width). kernel, pad, stride: as in nn.conv2d."""
-        add, name = self.graph.add, f"{layer}.weight"
+        add = self.graph.add
+        name = f"{layer}.weight"
         outputs = self.arrays[name].shape[1]
         cut = add("Reshape", self.matrix(name), self.graph.constant(np.array([kernel, kernel, -1, outputs])))
         filters = add("Transpose", cut, perm=[3, 2, 0, 1])
@@ -40,9 +43,11 @@ class Parameters:
 
     def group_norm(self, x: str, layer: str, groups: int) -> str:
         """Return nn.group_norm of images, by the operators that PyTorch exports for it too."""
-        add, constant = self.graph.add, self.graph.constant
+        add = self.graph.add
+        constant = self.graph.constant
         grouped = add("Reshape", x, constant(np.array([0, groups, -1])))
-        ones, zeros = constant(np.ones(groups, np.float32)), constant(np.zeros(groups, np.float32))
+        ones = constant(np.ones(groups, np.float32))
+        zeros = constant(np.zeros(groups, np.float32))
         normal = add("Reshape", add("InstanceNormalization", grouped, ones, zeros, epsilon=EPSILON), add("Shape", x))
         weight, bias = (constant(self.arrays[name].reshape(-1, 1, 1), name) for name in (f"{layer}.weight", f"{layer}.bias"))
         return add("Add", add("Mul", normal, weight), bias)
@@ -80,7 +85,8 @@ class Parameters:
 
     def _bias(self, layer: str) -> str:
         """Return a bias. For an int8 product it is stored as int32 if it fits, which runtimes add to the integer sums."""
-        name, bias = f"{layer}.weight", self.arrays[f"{layer}.bias"].reshape(-1)
+        name = f"{layer}.weight"
+        bias = self.arrays[f"{layer}.bias"].reshape(-1)
         if f"{name}.inputs" in self.arrays:
             scale = self.arrays[f"{name}.inputs"][0] * self.arrays[f"{name}.scale"].reshape(-1)
             levels = np.rint(bias.astype(np.float64) / scale)
@@ -95,9 +101,11 @@ def sparse_scores(graph: Graph, weights: Weights) -> str:
 
     The inputs are `features`, (batch, cells) i64, and their `values`, f32. Shorter samples are padded with the value 0.
     """
-    add, arrays = graph.add, {name.rpartition(".")[2]: np.asarray(array, np.float32) for name, array in weights.arrays.items()}
+    add = graph.add
+    arrays = {name.rpartition(".")[2]: np.asarray(array, np.float32) for name, array in weights.arrays.items()}
     features = graph.input("features", np.int64, "batch", "cells")
-    values, cells = graph.input("values", np.float32, "batch", "cells"), graph.constant(np.array([1]))
+    values = graph.input("values", np.float32, "batch", "cells")
+    cells = graph.constant(np.array([1]))
     linear = add("Mul", add("Gather", graph.constant(arrays["weight"]), features), values)
     z = add("Add", add("ReduceSum", linear, cells), graph.constant(arrays["bias"]))
     if "factors" in arrays:

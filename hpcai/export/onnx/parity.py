@@ -40,7 +40,8 @@ def require(content: bytes, restored: Restored, empty_cache: Callable[[int], Arr
 
     empty_cache(rows): for a gpt with a key/value cache. Raises: CheckpointError if the outputs differ.
     """
-    run, rng = runner(content), np.random.default_rng(0)
+    run = runner(content)
+    rng = np.random.default_rng(0)
     encoding = restored.encoding
     described = restored.described
     tolerance = TOLERANCES[described.quantized or described.dtype]
@@ -51,7 +52,8 @@ def require(content: bytes, restored: Restored, empty_cache: Callable[[int], Arr
             expected = scores(restored, tokens).reshape(actual.shape)
         else:
             feeds = example(encoding, rows, rng)
-            actual, expected = answer(encoding, run(feeds)), scores(restored, samples(encoding, feeds))
+            actual = answer(encoding, run(feeds))
+            expected = scores(restored, samples(encoding, feeds))
         error = np.abs(actual - expected).max() / np.abs(expected).max()
         if not error <= tolerance:
             raise CheckpointError(

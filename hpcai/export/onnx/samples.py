@@ -24,7 +24,8 @@ def read(graph: Graph, encoding: Encoding) -> str:
         return _columns(
             graph, columns, "impute" in encoding, [float(mark) for mark in encoding.get("missing", ()) if is_number(mark)]
         )
-    scale, shift = encoding["scale"], encoding["shift"]
+    scale = encoding["scale"]
+    shift = encoding["shift"]
     x = graph.input("input", np.float32 if scale == 1 else np.uint8, "batch", *encoding["shape"])
     if "scales" in encoding:
         mean, deviation, _ = scale_of(encoding["scales"])
@@ -79,7 +80,8 @@ def write(graph: Graph, encoding: Encoding, scores: str) -> None:
     """Declare the outputs: `logits` and `probabilities`; for regression `quantity`, (batch,) f64 in the unit of the data, or
     (batch, labels) for several targets.
     """
-    classes, label = encoding["classes"], encoding.get("label") or {}
+    classes = encoding["classes"]
+    label = encoding.get("label") or {}
     if classes:
         graph.output("logits", scores, np.float32, "batch", classes)
         graph.output("probabilities", graph.add("Softmax", scores, axis=1), np.float32, "batch", classes)

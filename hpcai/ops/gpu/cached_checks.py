@@ -112,7 +112,8 @@ def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) ->
     given = [at for at in positions.arrays if args[at] is not None]
     conflicts = []
     for first, second, may_be_same in positions.disjoint:
-        x, y = args[first], args[second]
+        x = args[first]
+        y = args[second]
         if x is None or y is None or not x.size or not y.size:
             continue
         x_start, x_stop = _extent(x)

@@ -45,7 +45,8 @@ def kernel(xp: Any, device: int, file: str, name: str) -> Any:
 
 @functools.cache
 def _module(xp: Any, file: str, capability: str) -> Any:
-    folder, flags = source_folder(), options(file)
+    folder = source_folder()
+    flags = options(file)
     headers = [path.read_bytes() for part in ("include", "cuda") for path in sorted((folder / part).rglob("*.hpp"))]
     source = (folder / "cuda" / file).read_text()
     cache_key = repr((capability, xp.cuda.nvrtc.getVersion(), flags, source, headers)).encode()

@@ -16,7 +16,8 @@ from hpcai.core.xp import DTYPES, Array, bfloat16, namespace
 from hpcai.ops.gpu.launches import cast_into, require_reachable
 from hpcai.ops.products import USE_TF32
 
-F32, F64 = DTYPES["f32"], DTYPES["f64"]
+F32 = DTYPES["f32"]
+F64 = DTYPES["f64"]
 
 DATA_TYPES = {F32: 0, F64: 1, DTYPES["f16"]: 2, bfloat16: 14}
 """cudaDataType."""
@@ -24,7 +25,8 @@ DATA_TYPES = {F32: 0, F64: 1, DTYPES["f16"]: 2, bfloat16: 14}
 COMPUTE_32F, COMPUTE_64F, COMPUTE_32F_FAST_TF32 = 68, 70, 77
 """cublasComputeType_t. With 16-bit factors COMPUTE_32F uses tensor cores."""
 
-OP_N, OP_T = 0, 1
+OP_N = 0
+OP_T = 1
 GEMM_DEFAULT = -1
 MATH_DISALLOW_REDUCED_PRECISION_REDUCTION = 16
 

@@ -23,7 +23,8 @@ def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ..
     """Check the memory of an array that is not numpy's, and return its dtype and shape. Raises: TypeError if it is no array."""
     if namespace(x) is np:
         raise TypeError(f"{title}: expected {rule.name} as a numpy array, got {described(x)}")
-    contiguous, aligned = x.flags.c_contiguous or rule.strided, x.data.ptr % x.itemsize == 0
+    contiguous = x.flags.c_contiguous or rule.strided
+    aligned = x.data.ptr % x.itemsize == 0
     if not (contiguous and aligned):
         raise ValueError(
             f"{title}: expected {rule.name} to be contiguous and aligned, got an array of {x.dtype}{list(x.shape)} "
@@ -128,7 +129,8 @@ def bf16_problem() -> str:
 
 def enable_peer_access(xp: Any, peer: int) -> bool:
     """Let kernels on the current GPU address the memory of GPU `peer`. Return False if the hardware cannot."""
-    runtime, current = xp.cuda.runtime, xp.cuda.get_device_id()
+    runtime = xp.cuda.runtime
+    current = xp.cuda.get_device_id()
     if peer == current:
         return True
     if not runtime.deviceCanAccessPeer(current, peer):

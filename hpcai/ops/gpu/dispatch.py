@@ -18,7 +18,8 @@ from hpcai.ops.reference import codecs, gated, images, layers, rows
 
 REFERENCES = (layers, codecs, rows, images, gated)
 
-library, erf = cupy, special.erf
+library = cupy
+erf = special.erf
 layers.ERF[cupy] = erf
 
 

@@ -62,7 +62,8 @@ def _side_by_side(x: Array, heads: int) -> HeadLayout:
 def _grouped(x: Array) -> HeadLayout:
     """Return the layout of (rows, kv_heads, group + 2, width)."""
     _, kv_heads, members, width = x.shape
-    group, between = members - 2, members * width
+    group = members - 2
+    between = members * width
     return HeadLayout(kv_heads, group, width, kv_heads * between, between, first_key=group * width, first_value=between - width)
 
 
@@ -205,7 +206,8 @@ def head_norm_backward_into(  # noqa: D103
 
 @f32_kernel
 def head_norm_gradients_into(dquery: Array, dkey: Array, dy: Array, x: Array, inverse: Array) -> None:  # noqa: D103
-    count, width = -(-len(x) // ROWS_OF_PART) * x.shape[1], x.shape[3]
+    count = -(-len(x) // ROWS_OF_PART) * x.shape[1]
+    width = x.shape[3]
     of_query, of_key = namespace(x).empty((2, count, width), np.float32)
     arguments = of_query, of_key, dy, x, inverse, *_heads(x), ROWS_OF_PART
     launch(x, "llama.cu", typed("head_norm_gradients", x), count * -(-width // 4), *arguments)

@@ -126,7 +126,8 @@ def divide_into(x: Array, divisor: int) -> Array:  # noqa: D103
 def fold_ranks_into(targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int) -> None:  # noqa: D103
     first = sources[0]
     outs, xs = (_table(first, *map(address, arrays)) for arrays in (targets, sources))
-    name, counts = f"fold_ranks_{SHORT_NAMES[first.dtype]}", (np.int32(len(targets)), np.int32(len(sources)))
+    name = f"fold_ranks_{SHORT_NAMES[first.dtype]}"
+    counts = (np.int32(len(targets)), np.int32(len(sources)))
     code = np.int32(OPERATIONS[op])
     launch(first, "fold.cu", name, _pieces(first), outs, counts[0], xs, counts[1], code, int(divisor), 0, first.size)
 
@@ -226,7 +227,8 @@ def largest_into(index: Array, value: Array, x: Array, memory: Array | None) -> 
         if memory is not None:
             memory += x
         return index, value
-    search, tiles = xp.zeros(SEARCH, np.uint32), xp.empty(-(-n // TILE), np.uint64)
+    search = xp.zeros(SEARCH, np.uint32)
+    tiles = xp.empty(-(-n // TILE), np.uint64)
     source = x if memory is None else memory
     for level in range(3):
         residual = NULL if memory is None else memory
@@ -278,6 +280,7 @@ def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
     if columns > MAX_COLUMNS:
         return layers.orthonormalise_into(p, lengths)
     begin = _table(p, *layers.starts(lengths, len(p)))
-    name, count = f"orthonormalise_{4 if columns <= 4 else MAX_COLUMNS}", len(lengths)
+    name = f"orthonormalise_{4 if columns <= 4 else MAX_COLUMNS}"
+    count = len(lengths)
     launch(p, "orthonormal.cu", name, THREADS * count, p, begin, count, np.int32(columns))
     return p

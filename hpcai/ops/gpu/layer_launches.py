@@ -154,8 +154,10 @@ def weighted_softmax_cross_entropy_into(  # noqa: D103
 
 
 def _cross_entropy(dlogits: Array, logits: Array, labels: Array, weights: Any, scale: float) -> tuple[Array, Array]:
-    xp, rows = namespace(logits), len(logits)
-    losses, right = xp.empty(rows, np.float64), xp.empty(rows, np.int64)
+    xp = namespace(logits)
+    rows = len(logits)
+    losses = xp.empty(rows, np.float64)
+    right = xp.empty(rows, np.int64)
     arrays = dlogits, logits, labels, weights, losses, right
     launch_rows(logits, "rows.cu", typed("softmax_cross_entropy", logits), *logits.shape, *arrays, *logits.shape, float(scale))
     return _totals("sum_losses", losses, right)
@@ -170,7 +172,8 @@ def cross_entropy_totals(sums: Array, picked: Array) -> tuple[Array, Array]:
 def _totals(name: str, first: Array, second: Array) -> tuple[Array, Array]:
     """Return the sum of losses and the number of correct rows, which a kernel computes from two values of each row."""
     xp = namespace(first)
-    total, correct = xp.empty((), np.float64), xp.empty((), np.int64)
+    total = xp.empty((), np.float64)
+    correct = xp.empty((), np.int64)
     launch(first, "rows.cu", name, THREADS, total, correct, first, second, len(first))
     return total, correct
 
@@ -204,7 +207,8 @@ def _sum_columns(name: str, x: Array, totals: list[Array | None], *arrays: Any) 
                 total.fill(0)
         return
     of_part = max(ROWS_OF_PART, -(-count // MAX_PARTS))
-    parts, strips = -(-count // of_part), -(-columns // STRIP)
+    parts = -(-count // of_part)
+    strips = -(-columns // STRIP)
     partial = ended = NULL
     if parts > 1:
         xp = namespace(x)
@@ -241,8 +245,10 @@ MAX_COUNTED_TOKENS = 1 << 16
 @kernel
 def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple[Array, Array]:
     """Launch the kernel of data.dataset.windows."""
-    xp, shape = namespace(content), (len(index), int(context))
-    x, target = xp.empty(shape, np.int64), xp.empty(shape, np.int64)
+    xp = namespace(content)
+    shape = (len(index), int(context))
+    x = xp.empty(shape, np.int64)
+    target = xp.empty(shape, np.int64)
     name = f"windows_u{8 * content.itemsize}"
     launch(x, "sequence.cu", name, x.size, x, target, content, index, content.size, *shape, int(phase))
     return x, target
@@ -272,11 +278,13 @@ def embed_gradients_into(  # noqa: D103
 
 def _sorted(tokens: Array) -> tuple[Array, Array]:
     """Return the stable order of tokens, and the tokens in that order. cupy's sort takes several launches, and may wait."""
-    xp, count = namespace(tokens), tokens.size
+    xp = namespace(tokens)
+    count = tokens.size
     if count > MAX_COUNTED_TOKENS:
         order = xp.argsort(tokens, kind="stable")
         return order, tokens[order]
-    order, ordered = xp.empty(count, np.int64), xp.empty(count, np.int64)
+    order = xp.empty(count, np.int64)
+    ordered = xp.empty(count, np.int64)
     launch(tokens, "sequence.cu", "sort_tokens", count, order, ordered, tokens, count, block=64)
     return order, ordered
 

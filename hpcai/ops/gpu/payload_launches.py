@@ -77,7 +77,8 @@ def _file_of(form: str) -> str:
 def encode_largest(row: Array, k: int, x: Array, residual: Array, feedback: bool, scale: float) -> None:
     """Write the indices of the k largest elements to `row`, and then their values. Other arguments: as `RowCoder.encode`."""
     words = row.view(np.uint32)
-    index, value = words[:k], words[k : 2 * k].view(np.float32)
+    index = words[:k]
+    value = words[k : 2 * k].view(np.float32)
     if feedback and scale == 1:
         launches.largest_into(index, value, x, residual)
     else:

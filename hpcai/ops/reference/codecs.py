@@ -10,7 +10,9 @@ import numpy as np
 
 from hpcai.core.xp import namespace
 
-BLOCK, GROUPS, PLANE_BYTES = 256, 16, 32
+BLOCK = 256
+GROUPS = 16
+PLANE_BYTES = 32
 LARGEST = {"int8": 127.0, "int4": 7.0, "fp8": 448.0}
 NOT_FINITE = {"int8": -128, "int4": -8, "fp8": 0x7F}
 """The levels that stand for NaN."""
@@ -85,7 +87,8 @@ def encode_groups_into(planes, tops, shares, widths, x, keep):
 def decode_groups_into(out, planes, tops, shares, widths, weight, add):
     """out = weight * step * level, or out += that if `add`."""
     xp = namespace(out)
-    eight, padded = xp.arange(8, dtype=np.uint8), xp.zeros((len(tops), 8, PLANE_BYTES), np.uint8)
+    eight = xp.arange(8, dtype=np.uint8)
+    padded = xp.zeros((len(tops), 8, PLANE_BYTES), np.uint8)
     padded[eight < widths[:, None]] = planes[: int(widths.sum())]
     stored = ((padded[:, :, None] >> eight[:, None] & 1) << eight[:, None, None]).sum(1).astype(np.float32)
     with np.errstate(all="ignore"):
@@ -137,7 +140,8 @@ def scatter_zero_into(out, index):
 
 def gather_rows_into(rows, x, index):
     """rows[i] = row index[i] of x, with zeros past the end of x."""
-    flat, positions = rows.reshape(-1), _elements(index, rows.shape[1], x.size)
+    flat = rows.reshape(-1)
+    positions = _elements(index, rows.shape[1], x.size)
     flat[: positions.size] = x[positions]
     flat[positions.size :] = 0
     return rows
@@ -213,9 +217,11 @@ def _fp8(y, random, u):
     """Encode e4m3 with integer arithmetic, which every library has: add random bits below the mantissa's last bit, or round to
     nearest even, then drop the lower bits.
     """
-    xp, bits = namespace(y), y.view(np.uint32)
+    xp = namespace(y)
+    bits = y.view(np.uint32)
     magnitude = bits & np.uint32(0x7FFFFFFF)
-    small, scaled = magnitude < np.uint32(121 << 23), abs(y) * np.float32(512)
+    small = magnitude < np.uint32(121 << 23)
+    scaled = abs(y) * np.float32(512)
     if u is None:
         increment = np.uint32((1 << 19) - 1) + (magnitude >> np.uint32(20) & np.uint32(1))
         subnormal = xp.rint(xp.where(small, scaled, np.float32(0)))
@@ -254,7 +260,8 @@ def _unpack(packed, n, form):
 
 def _from_fp8(code):
     xp = namespace(code)
-    exponent, mantissa = (code >> np.uint8(3) & np.uint8(15)).astype(np.int32), (code & np.uint8(7)).astype(np.float32)
+    exponent = (code >> np.uint8(3) & np.uint8(15)).astype(np.int32)
+    mantissa = (code & np.uint8(7)).astype(np.float32)
     value = xp.ldexp(mantissa + 8 * (exponent > 0), xp.maximum(exponent, 1) - 10)
     value = xp.where(code & np.uint8(0x7F) == 0x7F, np.float32(np.nan), value)
     return xp.where(code >= 128, -value, value).astype(np.float32)

@@ -40,8 +40,11 @@ def gate_backward_into(dx, dy, x, gelu=False):
 
 def _rotated(x, cos, sin, spans=None):
     """Return x (rows, kv_heads, any, d), with element i and element i + half of each head rotated by angle i."""
-    half, which = cos.shape[1], positions_of(x, len(cos), spans)
-    y, cos, sin = x.copy(), cos[which, None, None], sin[which, None, None]
+    half = cos.shape[1]
+    which = positions_of(x, len(cos), spans)
+    y = x.copy()
+    cos = cos[which, None, None]
+    sin = sin[which, None, None]
     y[..., :half] = x[..., :half] * cos - x[..., half : 2 * half] * sin
     y[..., half : 2 * half] = x[..., half : 2 * half] * cos + x[..., :half] * sin
     return y
@@ -49,7 +52,10 @@ def _rotated(x, cos, sin, spans=None):
 
 def rotary_into(y, x, cos, sin, scale=1.0):
     """y = for each query head its rotated query times `scale`, its rotated key, and its value."""
-    rows, kv_heads, group, d = len(x), x.shape[1], x.shape[2] - 2, x.shape[3]
+    rows = len(x)
+    kv_heads = x.shape[1]
+    group = x.shape[2] - 2
+    d = x.shape[3]
     out = y.reshape(rows, 3, kv_heads, group, d)
     turned = _rotated(x[:, :, :-1], cos, sin)
     out[:, 0], out[:, 1], out[:, 2] = turned[:, :, :-1] * scale, turned[:, :, -1:], x[:, :, -1:]
@@ -160,7 +166,8 @@ def _scores(q, k, spans, window, cap):
     scores = q @ k.swapaxes(3, 4) * slope
     if cap:
         tanh = namespace(q).tanh(scores / cap)
-        scores, slope = cap * tanh, (1 - tanh * tanh) * slope
+        scores = cap * tanh
+        slope = (1 - tanh * tanh) * slope
     by_head = scores.reshape(len(q), -1, *scores.shape[3:])
     return masked(by_head, spans, window).reshape(scores.shape), slope
 
@@ -169,7 +176,8 @@ def gqa_into(y, norms, x, spans=None, window=0, cap=0.0):
     """y = causal grouped-query attention; norms = the log-sum-exp of each query's scores."""
     if not x.size:
         return y
-    xp, context = namespace(x), norms.shape[2]
+    xp = namespace(x)
+    context = norms.shape[2]
     q, k, v = _inputs(x, context)
     scores, _ = _scores(q, k, spans, window, cap)
     top = scores.max(4, keepdims=True)

@@ -51,7 +51,8 @@ def _matrix(words, dtype):
 
 def pack_lowbit_into(packed, weight, bits):
     """packed = the matrix in panels of 32 columns and blocks of 64 inputs: see kernels/cpu/lowbit.hpp."""
-    weight, (panels, blocks, _) = _padded(weight, BLOCK, COLUMNS), packed.shape
+    weight = _padded(weight, BLOCK, COLUMNS)
+    (panels, blocks, _) = packed.shape
     lines = packed.reshape(panels, blocks, -1, COLUMNS, 4)
     if bits == 16:
         lines[...] = _words(weight.astype(bfloat16).reshape(blocks, BLOCK, -1), panels)
@@ -68,7 +69,8 @@ def pack_lowbit_into(packed, weight, bits):
 
 def unpacked(packed, bits):
     """Return the levels (groups, 32, columns) and scales (groups, 1, columns) of a packed matrix; for bf16, weights and ones."""
-    lines, columns = packed.reshape(*packed.shape[:2], -1, COLUMNS, 4), len(packed) * COLUMNS
+    lines = packed.reshape(*packed.shape[:2], -1, COLUMNS, 4)
+    columns = len(packed) * COLUMNS
     if bits == 16:
         weights = _matrix(lines, bfloat16).astype(F32).reshape(-1, GROUP, columns)
         return weights, np.ones_like(weights[:, :1])
@@ -98,14 +100,16 @@ def lowbit_product_into(out, x, packed, bits, bias=None):
 
 def grouped_attention_into(y, keys, values, x, slots, positions, tables, angles, norms, scale, window, cap, epsilon):
     """Normalize and turn queries and keys, write keys and values into the cache, then y = softmax(scale q k^T) v."""
-    width, half = x.shape[3], angles.shape[2]
+    width = x.shape[3]
+    half = angles.shape[2]
     for out, row, slot, position, (cos, sin) in zip(y, x, slots, positions, angles, strict=True):
         turned = row[:, :-1].copy()
         if norms is not None:
             turned /= np.sqrt((turned * turned).mean(2, keepdims=True) + F32(epsilon))
             turned[:, :-1] *= norms[0]
             turned[:, -1] *= norms[1]
-        first, second = turned[..., :half], turned[..., half : 2 * half]
+        first = turned[..., :half]
+        second = turned[..., half : 2 * half]
         turned[..., : 2 * half] = np.concatenate([first * cos - second * sin, second * cos + first * sin], 2)
         page, offset = np.divmod(np.arange(max(0, position + 1 - window) if window else 0, position + 1), PAGE)
         pages = tables[slot, page]

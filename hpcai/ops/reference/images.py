@@ -50,7 +50,8 @@ def require_winner(pool, winner):
 
 def _groups(x, y, groups):
     """Return the input and the output channels of each group."""
-    c, k = x.shape[3] // groups, y.shape[3] // groups
+    c = x.shape[3] // groups
+    k = y.shape[3] // groups
     return [(slice(g * c, (g + 1) * c), slice(g * k, (g + 1) * k)) for g in range(groups)]
 
 
@@ -98,7 +99,8 @@ def group_norm_summed_gradients_into(dweight, dbias, dy, x, mean, inverse):
 
 def group_norm_backward_into(dx, dy, x, mean, inverse, weight, groups):
     """dx = the gradient of group_norm_into's input."""
-    slope, centred = dy * _each_pixel(inverse * weight), x - _each_pixel(mean)
+    slope = dy * _each_pixel(inverse * weight)
+    centred = x - _each_pixel(mean)
     terms = slope, slope * centred * _each_pixel(inverse * inverse)
     shift, along = (_each_pixel(_group_means(term, groups).astype(x.dtype)) for term in terms)
     dx[...] = slope - shift - centred * along

@@ -113,7 +113,8 @@ def weighted_softmax_cross_entropy_into(dlogits, logits, labels, weights, scale)
 
 def _cross_entropy(dlogits, logits, labels, scale):
     """Return each row's loss and the number of correct rows. A label out of range gives NaN as loss and gradient."""
-    xp, wide = namespace(logits), logits.astype(np.float64)
+    xp = namespace(logits)
+    wide = logits.astype(np.float64)
     classes = xp.arange(logits.shape[1])
     hit = classes == labels[:, None]
     top = wide.max(1, keepdims=True)
@@ -133,7 +134,8 @@ def mean_squared_error_into(dy, y, target, scale):
 def im2col_into(cols, x, kernel, pad, stride=1):
     """cols = the receptive field of each output pixel as a row: (pixels, kernel*kernel*c) from x (n, h, w, c)."""
     n, h, w, c = x.shape
-    out_h, out_w = (h + 2 * pad - kernel) // stride + 1, (w + 2 * pad - kernel) // stride + 1
+    out_h = (h + 2 * pad - kernel) // stride + 1
+    out_w = (w + 2 * pad - kernel) // stride + 1
     padded = namespace(x).pad(x, ((0, 0), (pad, pad), (pad, pad), (0, 0)))
     fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
     for i in range(kernel):
@@ -145,7 +147,8 @@ def im2col_into(cols, x, kernel, pad, stride=1):
 def col2im_into(dx, cols, kernel, pad, stride=1):
     """The transpose of im2col_into: dx = the sums over rows at the pixels from which im2col_into reads them."""
     n, h, w, c = dx.shape
-    out_h, out_w = (h + 2 * pad - kernel) // stride + 1, (w + 2 * pad - kernel) // stride + 1
+    out_h = (h + 2 * pad - kernel) // stride + 1
+    out_w = (w + 2 * pad - kernel) // stride + 1
     padded = namespace(dx).zeros((n, h + 2 * pad, w + 2 * pad, c), dx.dtype)
     fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
     for i in range(kernel):
@@ -179,7 +182,8 @@ def max_pool_backward_into(dx, dy, winner, size):
 def orthonormalise_into(p, lengths):
     """Make the columns of each matrix in p orthonormal; the matrices are stacked vertically."""
     for start, stop in pairwise(starts(lengths, len(p))):
-        wide, xp = p[start:stop].astype(np.float64), namespace(p)
+        wide = p[start:stop].astype(np.float64)
+        xp = namespace(p)
         finite = xp.isfinite(wide).all()  # used without a branch, which would wait for a GPU
         wide = xp.where(finite, wide, 0)
         for _ in range(2):

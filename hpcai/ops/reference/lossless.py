@@ -21,8 +21,13 @@ import numpy as np
 
 from hpcai.core.xp import Array
 
-BLOCK, GROUP, LEVELS = 256, 64, 5
-MASKED, SHORT, ZERO, RAW = 1, 2, 4, 8
+BLOCK = 256
+GROUP = 64
+LEVELS = 5
+MASKED = 1
+SHORT = 2
+ZERO = 4
+RAW = 8
 FEW_ZEROS = 5
 """A block with more zeros is MASKED."""
 
@@ -37,7 +42,8 @@ def encode_lossless_into(payload: Array, x: Array) -> int:
 
 def decode_lossless_into(out: Array, payload: Array) -> bool:
     """Write the decoded elements to out, and return whether the payload is valid."""
-    bits, reader = out.view(f"u{out.itemsize}"), _PayloadReader(payload)
+    bits = out.view(f"u{out.itemsize}")
+    reader = _PayloadReader(payload)
     try:
         for start in range(0, out.size, BLOCK):
             _decode_block(bits[start : start + BLOCK], reader)
@@ -58,10 +64,12 @@ def _encode_block(block: Array) -> bytes:
     masked = block.size - present.sum() > FEW_ZEROS
     mask = np.packbits(present, bitorder="little").tobytes().ljust(BLOCK // 8, b"\0") if masked else b""
     values = (block[present] if masked else block).astype(np.uint32) << (32 - 8 * block.itemsize)
-    exponents, low = values >> 23 & 255, values.astype("<u2")
+    exponents = values >> 23 & 255
+    low = values.astype("<u2")
     normal = int(np.count_nonzero(exponents))
     centre = (8 * int(exponents.sum()) + 7 * normal) // (8 * normal) if normal else 0
-    planes, outliers = [], []
+    planes = []
+    outliers = []
     for start in range(0, values.size, GROUP):
         left = exponents[start : start + GROUP]
         for level in range(LEVELS):
@@ -91,7 +99,8 @@ class _PayloadReader:
         """Return the next bytes. Raises: ValueError if the payload ends before them."""
         if count > self.rest.size:
             raise ValueError
-        taken, self.rest = self.rest[:count], self.rest[count:]
+        taken = self.rest[:count]
+        self.rest = self.rest[count:]
         return taken
 
 
@@ -103,7 +112,8 @@ def _decode_block(block: Array, reader: _PayloadReader) -> None:
     where = np.flatnonzero(np.unpackbits(reader.take(BLOCK // 8), bitorder="little")) if flags & MASKED else np.arange(block.size)
     if flags > MASKED | SHORT or (where >= block.size).any():
         raise ValueError
-    centre, upper = int(reader.take(1)[0]), reader.take(where.size).astype(np.uint32)
+    centre = int(reader.take(1)[0])
+    upper = reader.take(where.size).astype(np.uint32)
     low = 0 if flags & SHORT or block.itemsize == 2 else reader.take(2 * where.size).view("<u2")
     exponents = _decode_exponents(where.size, centre, reader)
     block[where] = ((upper & 128) << 24 | exponents << 23 | (upper & 127) << 16 | low) >> (32 - 8 * block.itemsize)
@@ -111,12 +121,15 @@ def _decode_block(block: Array, reader: _PayloadReader) -> None:
 
 def _decode_exponents(count: int, centre: int, reader: _PayloadReader) -> Array:
     bits = np.unpackbits(reader.rest[: 2 * LEVELS * BLOCK // 8], bitorder="little")
-    exponents, outliers, read = np.zeros(count, np.uint32), list[int](), 0
+    exponents = np.zeros(count, np.uint32)
+    outliers = list[int]()
+    read = 0
     for start in range(0, count, GROUP):
         left = np.arange(start, min(count, start + GROUP))
         for level in range(LEVELS):
             odd, high = bits[read : read + 2 * left.size].reshape(2, left.size)
-            digits, read = odd + 2 * high, read + 2 * left.size
+            digits = odd + 2 * high
+            read = read + 2 * left.size
             exponents[left[digits < 3]] = _exponents_at(level, centre)[digits[digits < 3]]
             left = left[digits == 3]
         outliers += left.tolist()

@@ -146,8 +146,10 @@ def pack_pruned(weight):
     columns, rows = np.nonzero(padded.T)
     rows = np.append(rows, k).astype(np.int32)
     following = np.searchsorted(columns, np.arange(padded.shape[1] + 1))
-    at, end = following[:-1].reshape(-1, STRIP), following[1:].reshape(-1, STRIP)
-    numbers, steps = np.arange(padded.shape[1]).reshape(-1, STRIP), []
+    at = following[:-1].reshape(-1, STRIP)
+    end = following[1:].reshape(-1, STRIP)
+    numbers = np.arange(padded.shape[1]).reshape(-1, STRIP)
+    steps = []
     while True:
         row = np.where(at < end, rows[at], k)
         start = np.minimum(row.min(1), k - STRIP)[:, None]
@@ -155,7 +157,8 @@ def pack_pruned(weight):
         strips = np.flatnonzero(has_weight.any(1))
         if not len(strips):
             break
-        offset, value = np.where(has_weight, row - start, 0), np.where(has_weight, padded[row, numbers], 0)
+        offset = np.where(has_weight, row - start, 0)
+        value = np.where(has_weight, padded[row, numbers], 0)
         steps.append((strips, start[strips, 0], offset[strips], value[strips]))
         at = at + has_weight
     if not steps:

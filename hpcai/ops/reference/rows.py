@@ -62,7 +62,8 @@ def exponentials_into(out, sums, picked, x, top, labels, first=0):
 
 def cross_entropy_totals(sums, picked):
     """Return the sum of the rows' losses, and the number of rows whose label has the largest logit."""
-    xp, counts = namespace(sums), sums != np.inf
+    xp = namespace(sums)
+    counts = sums != np.inf
     return xp.where(counts, xp.log(sums) - picked, 0).sum(), (counts & (picked == 0)).sum()
 
 
@@ -83,7 +84,8 @@ def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON, off
 def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True, offset=0.0):
     """dx = the gradient of layer_norm_into's input."""
     weight = weight + offset if offset else weight
-    slope, normal = (dy * weight).astype(np.float64), (x - mean[:, None]) * inverse[:, None]
+    slope = (dy * weight).astype(np.float64)
+    normal = (x - mean[:, None]) * inverse[:, None]
     shift = slope.mean(1, keepdims=True) if centred else 0
     dx[...] = (slope - shift - normal * (slope * normal).mean(1, keepdims=True)) * inverse[:, None]
     return dx
@@ -103,7 +105,8 @@ def attention_into(y, norms, x, heads, spans=None):
     """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its own position."""
     if not x.size:
         return y
-    xp, context = namespace(x), norms.shape[2]
+    xp = namespace(x)
+    context = norms.shape[2]
     q, k, v = _parts(x, heads, context)
     scores = _scores(q, k, spans)
     top = scores.max(3)
@@ -116,9 +119,11 @@ def attention_backward_into(dx, dy, y, norms, x, heads, spans=None):
     """dx = the gradient of x, from dy = the gradient of y and the arrays of attention_into."""
     if not x.size:
         return dx
-    xp, context = namespace(x), norms.shape[2]
+    xp = namespace(x)
+    context = norms.shape[2]
     (q, k, v), (dq, dk, dv) = _parts(x, heads, context), _parts(dx, heads, context)
-    p, by_head = xp.exp(_scores(q, k, spans) - norms[..., None]), _by_head(dy, heads, context)
+    p = xp.exp(_scores(q, k, spans) - norms[..., None])
+    by_head = _by_head(dy, heads, context)
     dv[...] = xp.matmul(p.swapaxes(2, 3), by_head)
     along = (by_head * _by_head(y, heads, context)).sum(3, keepdims=True)
     ds = p * (xp.matmul(by_head, v.swapaxes(2, 3)) - along) / sqrt(q.shape[-1])
@@ -148,7 +153,8 @@ def positions_of(x, context, spans=None):
 
 def masked(scores, spans=None, window=0):
     """Return scores (sequences, heads, queries, keys) with -inf where a query does not see a key."""
-    xp, context = namespace(scores), scores.shape[3]
+    xp = namespace(scores)
+    context = scores.shape[3]
     position = xp.arange(context)
     is_hidden = position > position[:, None]
     if window:
@@ -163,7 +169,8 @@ def masked(scores, spans=None, window=0):
 
 def embed_into(y, tokens, table, first=0, positions=None, spans=None):
     """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo context]."""
-    xp, row = namespace(y), tokens - first
+    xp = namespace(y)
+    row = tokens - first
     inside = (row >= 0) & (row < len(table))
     y[...] = xp.where(inside[:, None], table[xp.where(inside, row, 0)], 0)
     if positions is not None:
@@ -180,7 +187,8 @@ def embed_gradients_into(dtable, dpositions, dy, tokens, first=0, spans=None):
 
 def _sums_into(out, dy, index):
     """out[i] = the sum of the rows of dy whose index is i. A product adds in a fixed order, which atomic additions do not."""
-    xp, step = namespace(out), max(1, MAX_HITS // max(1, len(dy)))
+    xp = namespace(out)
+    step = max(1, MAX_HITS // max(1, len(dy)))
     for start in range(0, len(out), step):
         part = out[start : start + step]
         hits = xp.arange(start, start + len(part))[:, None] == index

@@ -103,7 +103,8 @@ def sparse_steps_into(
     count = ends[-1] if len(ends) else 0
     while (first := int(taken[0])) < count:
         taken += share
-        own, last = shared.copy(), min(first + share, count)
+        own = shared.copy()
+        last = min(first + share, count)
         parts = np.searchsorted(ends, np.arange(first, last), "right")
         for row, part in zip(rows[first:last], parts, strict=True):
             sample = cells[starts[row] : starts[row + 1]], heads[row], labels[row]
@@ -115,7 +116,8 @@ def sparse_steps_into(
 def _step(weight: Array, factors: Array | None, own: Array, cells: Array, head: int, label: int, rate: float) -> float:
     """Make the step of one sample, and return its loss before the step."""
     features, values = unpacked(cells)
-    copied, others = features[:head] % len(own), features[head:]
+    copied = features[:head] % len(own)
+    others = features[head:]
     z = own[0, 0] + (np.concatenate([own[copied, 0], weight[others]]) * values).sum()
     if factors is not None:
         parts = np.concatenate([own[copied, 1:], factors[others]]) * values[:, None]

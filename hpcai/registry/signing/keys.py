@@ -45,7 +45,8 @@ def make_token(name: str) -> tuple[str, str]:
 
     Raises: UsageError if either file exists; OSError.
     """
-    token, paths = f"hpcai_{secrets.token_hex(32)}", (f"{name}.token", f"{name}.pub")
+    token = f"hpcai_{secrets.token_hex(32)}"
+    paths = (f"{name}.token", f"{name}.pub")
     public = _pem(_key_of_token(token).public_key())
     if taken := [path for path in paths if os.path.lexists(path)]:
         raise UsageError(f"{taken[0]} exists already; choose another name, or remove the file")

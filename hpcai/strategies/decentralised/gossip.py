@@ -42,7 +42,8 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
     """
 
     def publish(state: State) -> None:
-        replica, params = get_state(state, DivergedReplicas), state.buffers.params
+        replica = get_state(state, DivergedReplicas)
+        params = state.buffers.params
         if replica.local_steps > 0:
             # A round of the complete graph would have P terms of P sources each.
             is_global = _is_global(replica.local_steps, global_every) or topology is TOPOLOGIES["complete"]
@@ -114,7 +115,8 @@ def choco(inner: Strategy, topology: Topology, codec: Codec, rate: float, global
         return peers(topology.round(comm.size, 0, 0), comm.rank)
 
     def publish(state: Choco) -> None:
-        replica, params = get_state(state, DivergedReplicas), state.buffers.params
+        replica = get_state(state, DivergedReplicas)
+        params = state.buffers.params
         if replica.local_steps == 0:  # replicas diverge after this step, and still know each other's parameters
             for copy in (state.public, *state.known):
                 copy[...] = params

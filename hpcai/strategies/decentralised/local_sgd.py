@@ -78,7 +78,8 @@ def outer(
         inner = with_reducers(inner, reducers, plan.fragments)
 
     def init(inner_state: State, setup: Setup) -> Outer:
-        replica, buffers = get_state(inner_state, DivergedReplicas), inner_state.buffers
+        replica = get_state(inner_state, DivergedReplicas)
+        buffers = inner_state.buffers
         anchor = buffers.params.copy()
         # Changes can reuse the gradients' buffer between steps, but not with a delay, when steps run during the exchange.
         free = plan.delay == 0 and buffers.grads.dtype == anchor.dtype
@@ -106,7 +107,8 @@ def outer(
 
 def _send(state: Outer, plan: ExchangePlan, i: int) -> None:
     """Start to reduce the changes of fragment i."""
-    where, replica = plan.fragments[i], state.replicas
+    where = plan.fragments[i]
+    replica = state.replicas
     change = state.sent[where]
     namespace(change).subtract(state.anchor[where], state.buffers.params[where], out=change)
     state.under_way[i] = True
@@ -127,7 +129,8 @@ def _apply(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: f
     for gap in state.gaps:
         if where.start <= gap.start < where.stop:  # decoding may write to elements that belong to no parameter
             state.sent[gap] = 0
-    anchor, params = state.anchor[where], state.buffers.params[where]
+    anchor = state.anchor[where]
+    params = state.buffers.params[where]
     outer_state = {name: array[where] for name, array in state.optimizer.items()}
     optimizer.update(anchor, state.sent[where], outer_state, 0, lr, 1.0)
     state.under_way[i] = False

@@ -19,7 +19,8 @@ from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
 from hpcai.strategies.parameter_server.pushes import HEADERS, start_receive, start_send
 
-ACK, END = 0.0, -1.0
+ACK = 0.0
+END = -1.0
 
 POLL_S = 0.001
 """Seconds between two polls for messages while a replica computes."""
@@ -41,13 +42,17 @@ class GossipChannel:
 
     def __init__(self, comm: Communicator, params: Array):
         distances = [2**i for i in range((comm.size - 1).bit_length())]
-        self.comm, self.params, self.weight = comm, params, 1.0
+        self.comm = comm
+        self.params = params
+        self.weight = 1.0
         self.paused = threading.Event()
         self._receivers = deque((comm.rank + distance) % comm.size for distance in distances)
         self._peers = {*self._receivers, *((comm.rank - distance) % comm.size for distance in distances)}
         self._inbox = Inbox(comm, "the receive of parameters from another replica", HEADERS)
-        self._headers, self._header = {peer: np.zeros(1) for peer in self._peers}, np.zeros(1)
-        self._copy, self._free_buffers = np.empty_like(params), list[Array]()
+        self._headers = {peer: np.zeros(1) for peer in self._peers}
+        self._header = np.zeros(1)
+        self._copy = np.empty_like(params)
+        self._free_buffers = list[Array]()
         self._incoming: dict[int, IncomingParameters] = {}
         self._outgoing: list[Pending] = []
         self._unacknowledged: set[int] = set()  # ranks that have not sent ACK yet

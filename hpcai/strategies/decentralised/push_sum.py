@@ -46,7 +46,10 @@ class PushSum(Wrapped):
 
     def make_steps(self, steps: range, compute: Callable[[int], StepReport]) -> LocalSums:
         """Make these steps with the other replicas. compute(step): makes a step on the part `task` of the batch. Collective."""
-        began, comm, sums, failure = perf_counter(), self.replicas.across, np.zeros((len(steps), 2)), None
+        began = perf_counter()
+        comm = self.replicas.across
+        sums = np.zeros((len(steps), 2))
+        failure = None
         parts = assign_parts(steps.start, len(steps), self.part_s)[comm.rank]
         with self._gossiping():
             try:

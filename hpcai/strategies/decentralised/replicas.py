@@ -94,8 +94,10 @@ def diverging(inner: Strategy, warmup: int = 0, background: bool = False, elasti
     """
 
     def init(setup: Setup) -> DivergedReplicas:
-        whole, local = setup.mesh, replica_mesh(setup.mesh)
-        inner_state, across = inner.init(setup._replace(mesh=local)), whole.dp
+        whole = setup.mesh
+        local = replica_mesh(setup.mesh)
+        inner_state = inner.init(setup._replace(mesh=local))
+        across = whole.dp
         carrier = Background() if background and votes.all_true(across, across.transport.serves_threads()) else Deferred()
         params = inner_state.buffers.params.copy()
         return DivergedReplicas(
@@ -187,7 +189,8 @@ def _hand_over(state: DivergedReplicas, new_state: State, trainer: Trainer) -> l
     """Make the exchange that a failure prevented, if any, among the surviving ranks. Return the reports since the last sync
     point, summed over these ranks. `state` does not change. Raises: as `_run`.
     """
-    progress, mesh = state.progress, trainer.mesh
+    progress = state.progress
+    mesh = trainer.mesh
     if not progress.reports:
         return []
     if progress.exchange_pending:

@@ -65,7 +65,8 @@ def _doublings(ranks: int) -> int:
 def _matching(ranks: int, number: int, seed: int) -> Round:
     order = random.generator(seed, number).permutation(ranks)
     sources = np.arange(ranks)
-    first, second = order[0 : ranks - 1 : 2], order[1::2]
+    first = order[0 : ranks - 1 : 2]
+    second = order[1::2]
     sources[first], sources[second] = second, first
     return _pairwise_mean(sources)
 

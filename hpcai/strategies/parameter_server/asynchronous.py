@@ -131,8 +131,11 @@ def asynchronous_servers(inner: Strategy, bound: float = math.inf, mirrored: boo
     replica = sharded(0)
 
     def init(served: ParameterServerState, setup: Setup) -> Stale:
-        base, whole, own_mesh = served.base, slice(0, setup.model.layout.size), replica_mesh(setup.mesh)
-        segments, ledger = [UpdateSlices(whole, whole, whole, whole)], Ledger(parts=served.cluster.workers)
+        base = served.base
+        whole = slice(0, setup.model.layout.size)
+        own_mesh = replica_mesh(setup.mesh)
+        segments = [UpdateSlices(whole, whole, whole, whole)]
+        ledger = Ledger(parts=served.cluster.workers)
         group = setup.mesh.dp.split(0 if served.cluster.own else None) if mirrored and len(served.cluster.pieces) > 1 else None
         mirror = None if group is None else ServerMirror(served, setup, group, ledger)
         side: ParameterWorker | Server

@@ -52,7 +52,9 @@ class Ledger:
 
     def begin(self, first: int, count: int, parts: int) -> None:
         """Start a new range of steps."""
-        self.first, self.count, self.parts = first, count, parts
+        self.first = first
+        self.count = count
+        self.parts = parts
         self.done.clear()
         self.partial.clear()
 
@@ -95,7 +97,8 @@ def subtract_slices(run: slice, holes: Sequence[slice]) -> list[slice]:
     >>> subtract_slices(slice(0, 10), [slice(7, 12), slice(2, 4), slice(3, 5)])
     [slice(0, 2, None), slice(5, 7, None)]
     """
-    parts, start = [], run.start
+    parts = []
+    start = run.start
     for hole in sorted(holes, key=lambda hole: hole.start):
         parts.append(slice(start, min(hole.start, run.stop)))
         start = max(start, hole.stop)
@@ -108,7 +111,8 @@ def merge_ledgers(ledger: Ledger, records: Mapping[int, Applied], pieces: Mappin
     ledger: the ledger before; records: for each server, the gradients that its slices have, from the server or its mirror;
     pieces: the slices of each server.
     """
-    done, seen = dict(ledger.done), {task: metrics for applied in records.values() for task, metrics in applied.items()}
+    done = dict(ledger.done)
+    seen = {task: metrics for applied in records.values() for task, metrics in applied.items()}
     partial = {task: list(slices) for task, slices in ledger.partial.items()}
     for task, metrics in seen.items():
         having = [server for server, applied in records.items() if task in applied]

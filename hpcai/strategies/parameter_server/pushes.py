@@ -86,7 +86,10 @@ class Pushes:
 
     def __init__(self, cluster: ServerCluster, grads: Array, coding: PushCompression | None):
         parts = None if coding else cluster.comm.parts(grads)
-        self.cluster, self.grads, self.coding, self.in_memory = cluster, grads, coding, parts is not None
+        self.cluster = cluster
+        self.grads = grads
+        self.coding = coding
+        self.in_memory = parts is not None
         size = sum(run.stop - run.start for run in cluster.own)
         self._sources = parts or [np.zeros(size, grads.dtype) for _ in range(cluster.workers if cluster.own else 0)]
         ends = list(itertools.accumulate((run.stop - run.start for run in cluster.own), initial=0))
@@ -154,7 +157,8 @@ class Pushes:
         x = self.grads[where]
         if self.coding is None or not self._encodes(x.size):
             return (x,)
-        codec, state = self.coding.codec, self.states[index]
+        codec = self.coding.codec
+        state = self.states[index]
         if self.residual is None:
             payload, self.states[index] = codec.encode(x, state)
         else:

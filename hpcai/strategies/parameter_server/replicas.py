@@ -31,12 +31,17 @@ class ServerMirror:
     def __init__(self, served: ParameterServerState, setup: Setup, group: Communicator, ledger: Ledger):
         """group: the servers."""
         first = served.cluster.workers
-        self.served, self.cluster, self.ledger = served, served.cluster, ledger
+        self.served = served
+        self.cluster = served.cluster
+        self.ledger = ledger
         self.backup = Backup(lambda server: served.base.owned_by(first + server), group, setup.optimizer, setup.dtype)
         self.left, self.right = first + self.backup.left, first + self.backup.right
-        self.applied, self.unacknowledged = Applied(), set[int]()
-        self._sent_last, self._received_last = False, False
-        self._header, self._answer = request_buffer(), request_buffer()
+        self.applied = Applied()
+        self.unacknowledged = set[int]()
+        self._sent_last = False
+        self._received_last = False
+        self._header = request_buffer()
+        self._answer = request_buffer()
         self._outgoing = dict[int, list[Pending]]()
 
     def begin(self, expect: Callable[[int], None]) -> None:
@@ -48,7 +53,8 @@ class ServerMirror:
 
     def forward(self, request: ServerRequest) -> None:
         """Send the right neighbor an update that this server is about to make."""
-        worker, pushes = int(request.worker), self.served.pushes
+        worker = int(request.worker)
+        pushes = self.served.pushes
         send_request(self.cluster.comm, self.right, request._replace(kind=COPY), self._header).wait()
         if not pushes.in_memory:
             gradient = [pushes.of(worker, piece) for piece in self.served.base.owned]
@@ -77,7 +83,9 @@ class ServerMirror:
 
     def _follow(self, request: ServerRequest) -> None:
         """Make the left neighbor's update. The worker may continue once its gradient has arrived here."""
-        backup, pushes, receives = self.backup, self.served.pushes, list[Pending]()
+        backup = self.backup
+        pushes = self.served.pushes
+        receives = list[Pending]()
         for piece in backup.owned:
             if pushes.in_memory:
                 backup.grads[piece.shard] = pushes.of(int(request.worker), piece)
@@ -87,14 +95,16 @@ class ServerMirror:
             pending.wait()
         answer = send_request(self.cluster.comm, self.left, request._replace(kind=COPIED), self._answer)
         pieces = self.ledger.missing(request.task, backup.owned)
-        optimizer, params = self.served.base.optimizer, self.served.buffers.params
+        optimizer = self.served.base.optimizer
+        params = self.served.buffers.params
         backup.update(params, optimizer, int(request.update), request.rate, request.factor, pieces)
         self.applied[request.task] = PartMetrics(request.loss_sum, request.grad_norm)
         answer.wait()
 
     def persistent(self) -> list[PersistentArray]:
         """Return the mirrored arrays, which the survivors use if the left neighbor is lost."""
-        backup, whole = self.backup, [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
+        backup = self.backup
+        whole = [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
         return [
             PersistentArray(name, "mirror", array, whole if name == "params" else backup.owned, self.left)
             for name, array in named_arrays(self.served.buffers.params, backup.state)

@@ -27,8 +27,13 @@ class Server:
     """
 
     def __init__(self, served: ParameterServerState, bound: float, ledger: Ledger, mirror: ServerMirror | None):
-        self.served, self.cluster, self.bound, self.params = served, served.cluster, bound, served.buffers.params
-        self.ledger, self.mirror, self.applied = ledger, mirror, Applied()
+        self.served = served
+        self.cluster = served.cluster
+        self.bound = bound
+        self.params = served.buffers.params
+        self.ledger = ledger
+        self.mirror = mirror
+        self.applied = Applied()
         self.behind, self.updates, self.read = 0, 0, [0] * self.cluster.workers
         self._tasks: Iterator[BatchPart] = iter(())
         self._pulls: dict[int, BatchPart] = {}
@@ -59,7 +64,8 @@ class Server:
 
     def _begin(self) -> None:
         ledger = self.ledger
-        self.behind, self.updates = ledger.first, ledger.first * ledger.parts + len(ledger.done)
+        self.behind = ledger.first
+        self.updates = ledger.first * ledger.parts + len(ledger.done)
         self._tasks, self._finished = ledger.remaining(), Counter(task.step for task in ledger.done)
         self._advance()
         self.applied.clear()

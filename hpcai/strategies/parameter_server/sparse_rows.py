@@ -80,11 +80,13 @@ class RowWorker(ParameterWorker):
 
     def __init__(self, served: ParameterServerState, ledger: Ledger, index: RowIndex):
         super().__init__(served, ledger)
-        self._index, self._indices = index, list[Array]()
+        self._index = index
+        self._indices = list[Array]()
 
     def pull(self) -> bool:
         """Take the next part and the parameters of its features; return whether there was a part."""
-        servers, comm = range(self.cluster.workers, self.cluster.comm.size), self.cluster.comm
+        servers = range(self.cluster.workers, self.cluster.comm.size)
+        comm = self.cluster.comm
         self._send(servers[:1], ServerRequest(PULL))
         self.task = self._receive_part(servers[0])
         if self.task == NO_PART:
@@ -122,7 +124,9 @@ class RowServer(Server):
 
     def __init__(self, served: ParameterServerState, bound: float, ledger: Ledger, index: RowIndex):
         super().__init__(served, bound, ledger, None)
-        self._index, self._indices, self._received = index, dict[int, Array](), np.zeros(0)
+        self._index = index
+        self._indices = dict[int, Array]()
+        self._received = np.zeros(0)
 
     def _queue_pull(self, worker: int, request: ServerRequest) -> None:
         if request.task == NO_PART:

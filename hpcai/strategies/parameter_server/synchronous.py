@@ -43,7 +43,8 @@ def synchronous_servers(servers: int, coding: PushCompression | None = None, sen
     """
 
     def owned(setup: Setup, rank: int) -> list[Piece]:
-        pieces, offset = list[Piece](), 0
+        pieces = list[Piece]()
+        offset = 0
         for run in ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers)).of(rank):
             size = run.stop - run.start
             pieces += [Piece(run, slice(offset, offset + size))] if size else []
@@ -74,7 +75,8 @@ def synchronous_servers(servers: int, coding: PushCompression | None = None, sen
 
 def _push_bucket(state: ParameterServerState, i: int) -> None:
     """Push bucket i, or on a server sum its piece of the bucket."""
-    cluster, pushes = state.cluster, state.pushes
+    cluster = state.cluster
+    pushes = state.pushes
     cluster.comm.barrier()  # compares the ranks' calls, so that a server does not wait for a worker that has failed
     if not cluster.own:
         pushes.send(i)

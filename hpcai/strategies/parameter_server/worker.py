@@ -58,19 +58,25 @@ class ParameterWorker:
     """A worker, which pulls parameters from the servers and pushes gradients. task: the current part; metrics: of that part."""
 
     def __init__(self, served: ParameterServerState, ledger: Ledger):
-        self.served, self.cluster, self.ledger = served, served.cluster, ledger
-        self.task, self.metrics = NO_PART, PartMetrics(0.0, 0.0)
+        self.served = served
+        self.cluster = served.cluster
+        self.ledger = ledger
+        self.task = NO_PART
+        self.metrics = PartMetrics(0.0, 0.0)
         self.params = served.buffers.params
         self._shared = self.cluster.comm.parts(self.params)
         rounded = self._shared is None and served.sent_as != self.params.dtype
         self._received = np.empty(self.params.size, served.sent_as) if rounded else self.params
-        self._header, self._answer, self._filled = request_buffer(), np.zeros(2), 0
+        self._header = request_buffer()
+        self._answer = np.zeros(2)
+        self._filled = 0
 
     def pull(self) -> bool:
         """Take the next part and the parameters for it; return whether there was one."""
         first, *others = range(self.cluster.workers, self.cluster.comm.size)
         self._send([first], ServerRequest(PULL))
-        self.task, self._filled = self._receive_parameters(first), 0
+        self.task = self._receive_parameters(first)
+        self._filled = 0
         if self.task != NO_PART:
             self._send(others, ServerRequest(PULL, *self.task))
             for server in others:
@@ -104,7 +110,8 @@ class ParameterWorker:
 
     def _receive_parameters(self, server: int) -> BatchPart:
         """Wait for a server's answer, and copy its slices of the parameters."""
-        task, receives = self._receive_part(server), list[tuple[slice, list[Pending]]]()
+        task = self._receive_part(server)
+        receives = list[tuple[slice, list[Pending]]]()
         for run in self.cluster.pieces[server - self.cluster.workers] if task != NO_PART else ():
             if self._shared is not None:
                 self.params[run] = self._shared[server][run]

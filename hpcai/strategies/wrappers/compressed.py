@@ -39,7 +39,8 @@ def with_reducers(inner: Strategy, reducers: Sequence[BucketReducer], buckets: S
     """
 
     def init(inner_state: State, setup: Setup) -> CompressionState:
-        grads, cuts = inner_state.buffers.grads, list(setup.buckets if buckets is None else buckets)
+        grads = inner_state.buffers.grads
+        cuts = list(setup.buckets if buckets is None else buckets)
         for reducer, cut in zip(reducers, cuts, strict=True):
             reducer.init(grads[cut])
         dp = setup.mesh.dp

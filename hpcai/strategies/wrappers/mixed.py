@@ -47,7 +47,8 @@ class Mixed(Wrapped):
                     f"gradients in f16 overflow even at the smallest scale of the loss, in step {step + 1}; try --dtype bf16"
                 )
         elif self.finite_steps == GROW_AFTER:
-            self.scale, self.finite_steps = min(2 * self.scale, 2.0**24), 0
+            self.scale = min(2 * self.scale, 2.0**24)
+            self.finite_steps = 0
         return finite
 
 
@@ -63,7 +64,8 @@ def mixed(inner: Strategy) -> Strategy:
         return state
 
     def filled(state: Mixed, i: int) -> None:
-        buffers, bucket = state.buffers, get_state(state, Sharded).setup.buckets[i]
+        buffers = state.buffers
+        bucket = get_state(state, Sharded).setup.buckets[i]
         ops.cast_into(buffers.grads[bucket], buffers.gradients.flat[bucket])
         inner.filled(state.inner, i)
 

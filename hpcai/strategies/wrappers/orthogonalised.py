@@ -47,7 +47,8 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
     """
 
     def init(inner_state: State, setup: Setup) -> Orthogonalised:
-        base, mesh = get_state(inner_state, Sharded), setup.mesh
+        base = get_state(inner_state, Sharded)
+        mesh = setup.mesh
         comm = mesh.world if mesh.pp.size == 1 else mesh.world.split(mesh.pp.rank)
         assert comm is not None
         segments, base.updated = split_segments(base.buffers.segments, matrices)
@@ -60,7 +61,8 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
 
     def update(state: Orthogonalised, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr)  # raises, before anything has changed, if the gradient is not finite
-        buffers, scale = state.buffers, update_scale(state.base, totals)
+        buffers = state.buffers
+        scale = update_scale(state.base, totals)
         factor = as_operand(scale, buffers.params.dtype)
         for segment in (segment for of_matrix in state.segments for segment in of_matrix.values()):
             mean = buffers.optimizer["mean"][segment.state]
@@ -76,7 +78,8 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
             )
             state.comm.broadcast(direction, state.owned_by[i])
             for elements, segment in state.segments[i].items():
-                params, own_direction = buffers.params[segment.params], direction[elements.start : elements.stop]
+                params = buffers.params[segment.params]
+                own_direction = direction[elements.start : elements.stop]
                 with unless_skipped(scale, params):
                     orthogonal.step_into(params, own_direction, matrix.shape, lr, weight_decay)
 
@@ -85,13 +88,16 @@ def orthogonalised(inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float,
 
 def _gather_momentum(state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu: float, scale: float) -> dict[int, Array]:
     """Return Nesterov's momentum of the matrices that this rank owns, flat, by their indices. Collective."""
-    comm, buffers, pending = state.comm, state.buffers, []
+    comm = state.comm
+    buffers = state.buffers
+    pending = []
     owned = [i for i, owner in enumerate(state.owned_by) if owner == comm.rank]
     momenta = {i: namespace(buffers.params).empty(prod(matrices[i].shape), buffers.params.dtype) for i in owned}
     for elements, source, owner in state.messages:
         if comm.rank == source:
             segment = state.segments[elements.matrix][elements]
-            mean, grads = buffers.optimizer["mean"][segment.state], widen(buffers.grads[segment.grads])
+            mean = buffers.optimizer["mean"][segment.state]
+            grads = widen(buffers.grads[segment.grads])
             heading = orthogonal.heading(mean, grads, mu, scale)
             if owner == source:
                 momenta[elements.matrix][elements.start : elements.stop] = heading
@@ -108,11 +114,13 @@ def split_segments(
     segments: Sequence[UpdateSlices], matrices: Sequence[HiddenMatrix]
 ) -> tuple[list[dict[Elements, UpdateSlices]], list[UpdateSlices]]:
     """Split segments into the elements of each matrix, and the rest. matrices: in the order of the layout."""
-    inside, rest = [dict[Elements, UpdateSlices]() for _ in matrices], list[UpdateSlices]()
+    inside = [dict[Elements, UpdateSlices]() for _ in matrices]
+    rest = list[UpdateSlices]()
     for segment in segments:
         at = segment.flat.start
         for i, matrix in enumerate(matrices):
-            start, stop = max(matrix.where.start, at), min(matrix.where.stop, segment.flat.stop)
+            start = max(matrix.where.start, at)
+            stop = min(matrix.where.stop, segment.flat.stop)
             if start >= stop:
                 continue
             before = matrix.where.start - matrix.first
@@ -127,5 +135,6 @@ def split_segments(
 
 def _within(segment: UpdateSlices, start: int, stop: int) -> UpdateSlices:
     """Return the part of a segment between two positions of the flat layout."""
-    from_start, from_end = start - segment.flat.start, stop - segment.flat.start
+    from_start = start - segment.flat.start
+    from_end = stop - segment.flat.start
     return UpdateSlices(*(slice(run.start + from_start, run.start + from_end) for run in segment))

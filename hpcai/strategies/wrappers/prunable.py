@@ -54,7 +54,8 @@ def prunable(
     by_layer: whether each array is a group; by_inputs: see `Prunable.matrices`; left_out: slices of the flat layout that another
     rank counts. Raises: UsageError.
     """
-    model, only_dp = base.setup.model, base.setup.mesh.only_dp
+    model = base.setup.model
+    only_dp = base.setup.mesh.only_dp
     shapes = {name: parameter.whole or parameter.shape for name, parameter in models.parameters(whole).items()}
     names = pruning.prunable(shapes, arrays)
     matrices = (
@@ -78,7 +79,8 @@ def prunable(
 def _within(segment: UpdateSlices, where: slice) -> UpdateSlices:
     """Return the part of a segment that lies within a slice of the flat layout; empty if there is none."""
     start = max(segment.flat.start, where.start)
-    before, size = start - segment.flat.start, max(0, min(segment.flat.stop, where.stop) - start)
+    before = start - segment.flat.start
+    size = max(0, min(segment.flat.stop, where.stop) - start)
     return UpdateSlices(*(slice(run.start + before, run.start + before + size) for run in segment))
 
 
@@ -86,7 +88,8 @@ def _importance(base: Sharded) -> Callable[[UpdateSlices], Array]:
     """Return a function for the importance of weights: their magnitude, or their movement if the optimizer's state has it.
     Weights that are 0 are the least important.
     """
-    params, moved = base.buffers.params, base.buffers.optimizer.get(MOVEMENT)
+    params = base.buffers.params
+    moved = base.buffers.optimizer.get(MOVEMENT)
 
     def of(segment: UpdateSlices) -> Array:
         weights = params[segment.params]
@@ -99,8 +102,10 @@ def _importance(base: Sharded) -> Callable[[UpdateSlices], Array]:
 
 def prune(weights: Prunable, fraction: float) -> None:
     """Set the least important weights to 0. Collective, unless this rank has all weights."""
-    base, importance = weights.base, _importance(weights.base)
-    params, mesh = base.buffers.params, base.setup.mesh
+    base = weights.base
+    importance = _importance(weights.base)
+    params = base.buffers.params
+    mesh = base.setup.mesh
     copies = 1 if base.shards else mesh.dp.size
 
     def sum_up(counts: Array) -> Array:
@@ -117,13 +122,12 @@ def prune_inputs(weights: Prunable, left: int, among: int) -> None:
     """Keep, for each output, the `left` most important of every `among` consecutive inputs. Collective, unless this rank has all
     weights. Ranks may have any parts of a matrix: a maximum over ranks gives each rank the whole matrix of importances.
     """
-    base, importance = weights.base, _importance(weights.base)
+    base = weights.base
+    importance = _importance(weights.base)
     params = base.buffers.params
     for name, (shape, inputs_last) in weights.matrices.items():
-        own, whole = (
-            [array for array in weights.parts if array.name == name],
-            namespace(params).full(shape, -np.inf, params.dtype),
-        )
+        own = [array for array in weights.parts if array.name == name]
+        whole = namespace(params).full(shape, -np.inf, params.dtype)
         for array in own:
             box = whole[array.box].copy()
             for run in array.present:

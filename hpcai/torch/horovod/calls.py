@@ -163,7 +163,8 @@ def broadcast_(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> torch.Tensor:
 
 def rows_for_each(tensor: torch.Tensor, splits: Any, process_set: ProcessSet) -> torch.Tensor:
     """Return how many rows of a tensor each rank gets. Raises: HorovodArgumentError (splits that do not fit)."""
-    size, count = process_set.size(), len(_rows(tensor, "alltoall"))
+    size = process_set.size()
+    count = len(_rows(tensor, "alltoall"))
     if splits is None and count % size:
         raise HorovodArgumentError(
             f"alltoall of {counted(count, 'row')} needs splits, as they do not divide by the number of ranks, {size}"

@@ -106,7 +106,8 @@ def alltoall(group: ProcessGroupHpcai, how: None, tensors: Tensors) -> Tensors:
 
 def reducescatter(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Tensors:
     """Reduce tensors; each rank gets its part of the rows. If the rows do not divide evenly, the first ranks get one more."""
-    size, rank = group.comm.size, group.comm.rank
+    size = group.comm.size
+    rank = group.comm.rank
     outputs = []
     for x in tensors:
         rows_per_rank, remainder = divmod(len(x), size)
@@ -162,7 +163,8 @@ def _batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
         for x in neighbours:
             if batch and (separate or count + x.numel() > FUSION_ELEMENTS):
                 yield batch
-                batch, count = [], 0
+                batch = []
+                count = 0
             batch.append(x)
             count += x.numel()
         yield batch
@@ -186,7 +188,8 @@ def adasum(comm: Communicator, x: torch.Tensor) -> None:
 
 
 def _adasum_pair(a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-    a, b = a.double(), b.double()
+    a = a.double()
+    b = b.double()
     dot = a @ b
     return _adasum_coefficient(dot, a) * a + _adasum_coefficient(dot, b) * b
 

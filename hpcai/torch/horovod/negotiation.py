@@ -43,7 +43,11 @@ class PendingCall:
     """
 
     def __init__(self, name: str, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor]):
-        self.name, self.kind, self.how, self.tensors, self.asked_ns = name, kind, how, tensors, time.time_ns()
+        self.name = name
+        self.kind = kind
+        self.how = how
+        self.tensors = tensors
+        self.asked_ns = time.time_ns()
         self.form = (kind.name, how, tuple((x.dtype, tuple(x.shape[kind.ragged :]), _sparse(x)) for x in tensors))
         self.results: Sequence[torch.Tensor] | None = None
         self.error: HpcaiError | None = None
@@ -76,7 +80,8 @@ class Negotiation:
         self.awaited = ""
         self._calls: dict[str, PendingCall] = {}
         self._unnamed: Counter[str] = Counter()
-        self._joins, self._active = 0, list(range(comm.size))
+        self._joins = 0
+        self._active = list(range(comm.size))
         self._arrival_ns = np.zeros(comm.size, np.uint64)
 
     def request(self, kind: HorovodCollective, how: Any, tensors: Sequence[torch.Tensor], name: str | None = None) -> PendingCall:
@@ -121,7 +126,8 @@ class Negotiation:
 
     def _meet(self, why: str, awaited: str) -> int:
         """Meet the other ranks, and run the calls that all have requested. Return the last rank to join, or -1 until all have."""
-        comm, self.awaited = self.group.enter(), awaited
+        comm = self.group.enter()
+        self.awaited = awaited
         try:
             digest = 0 if why == JOINED else sum(_digest(*entry) for entry in self._pending_forms().items()) % (1 << 64)
             rows = np.zeros((comm.size, 2), np.uint64)
@@ -143,7 +149,8 @@ class Negotiation:
         """Run the calls that all ranks have requested, except ranks that have joined, in the order of the first active rank."""
         active = [rank for rank, status in enumerate(statuses) if status.why != JOINED]
         if not active:
-            last, self._active = max(self._active), list(range(len(statuses)))
+            last = max(self._active)
+            self._active = list(range(len(statuses)))
             self._joins += 1
             self._unnamed.clear()
             return last
@@ -169,7 +176,8 @@ class Negotiation:
     def _run(self, ready: list[PendingCall]) -> None:
         """Run calls; neighboring calls of one kind run together."""
         for _, group in itertools.groupby(ready, key=lambda call: (call.kind.name, call.how)):
-            batch, begun_ns = list(group), time.time_ns()
+            batch = list(group)
+            begun_ns = time.time_ns()
             try:
                 outputs = batch[0].kind.run(self.group, batch[0].how, [x for call in batch for x in call.tensors])
             except UsageError as error:  # all ranks raise it, since their calls are equal
@@ -192,7 +200,8 @@ def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> torch.Ten
     """Return zeros with the signature of another rank's tensor."""
     if not sparse:
         return torch.zeros(shape, dtype=dtype)
-    indices, values = torch.empty(sparse, 0, dtype=torch.int64), torch.empty(0, *shape[sparse:], dtype=dtype)
+    indices = torch.empty(sparse, 0, dtype=torch.int64)
+    values = torch.empty(0, *shape[sparse:], dtype=dtype)
     return torch.sparse_coo_tensor(indices, values, shape, check_invariants=True)
 
 

@@ -24,7 +24,8 @@ class SyncBatchNorm(_BatchNorm):
         axes = [0, *range(2, x.dim())]
         shape = [1, -1, *[1] * (x.dim() - 2)]
         sums = allreduce(torch.cat([x.sum(axes), x.new_tensor([x.numel() / x.shape[1]])]), op=Sum)
-        count, mean = sums[-1].detach(), sums[:-1] / sums[-1].detach()
+        count = sums[-1].detach()
+        mean = sums[:-1] / sums[-1].detach()
         centred = x - mean.view(shape)
         variance = allreduce((centred**2).sum(axes), op=Sum) / count
         if self.training and self.running_mean is not None:

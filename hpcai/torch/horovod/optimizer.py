@@ -174,7 +174,10 @@ class OptimizerGradients:
     def __init__(self, names: dict[torch.Tensor, str], compression: Any, how: Reduction, dense: bool, ranks: ProcessSet):
         """names: the names of the current parameters; an optimizer may get more parameters later."""
         self.how = how
-        self._names, self._compression, self._dense, self._ranks = names, compression, dense, ranks
+        self._names = names
+        self._compression = compression
+        self._dense = dense
+        self._ranks = ranks
         if isinstance(compression, str) and how.op != Average:
             raise HorovodArgumentError(f"compression={compression!r} is for op=hvd.Average")
         self.compressed  # noqa: B018  # refuses names that no codec has

@@ -181,11 +181,13 @@ def _add_communicators(own: ProcessSet, world: Communicator) -> ProcessSet:
     for ranks in map(list, all_ranks):
         existing = next((process_set for process_set in _sets.values() if process_set.ranks == ranks), None)
         if existing is None:
-            number, added = max(_sets) + 1, own if ranks == own.ranks else ProcessSet(ranks)
+            number = max(_sets) + 1
+            added = own if ranks == own.ranks else ProcessSet(ranks)
             added._begin(world, number)
             _sets[number] = added
         elif ranks == own.ranks:  # as for MPI.COMM_WORLD
-            own.process_set_id, own._negotiation = existing.process_set_id, existing._negotiation
+            own.process_set_id = existing.process_set_id
+            own._negotiation = existing._negotiation
     return own
 
 

@@ -21,7 +21,8 @@ _watched: weakref.WeakSet[Negotiation] = weakref.WeakSet()
 
 def watch(negotiation: Negotiation) -> None:
     """Warn when ranks wait longer than the check time, and end the job after the shutdown time, if any. Raises: UsageError."""
-    warn_s, end_s = _seconds("CHECK_TIME_SECONDS", CHECK_S), _seconds("SHUTDOWN_TIME_SECONDS", SHUTDOWN_S)
+    warn_s = _seconds("CHECK_TIME_SECONDS", CHECK_S)
+    end_s = _seconds("SHUTDOWN_TIME_SECONDS", SHUTDOWN_S)
     if end_s:
         negotiation.group.comm.limit_waits(end_s)
     if negotiation.group.comm.size == 1 or not warn_s or os.environ.get("HOROVOD_STALL_CHECK_DISABLE", "0") not in ("", "0"):
@@ -53,7 +54,8 @@ def _watch_waits(warn_s: float) -> None:
         time.sleep(min(5.0, warn_s / 4))
         for negotiation in list(_watched):
             comm = negotiation.group.comm
-            since, call = comm.waiting_since, (id(comm), comm.calls)
+            since = comm.waiting_since
+            call = (id(comm), comm.calls)
             if since and time.monotonic() - since > warn_s and call not in warned:
                 warned.add(call)
                 _warn(negotiation, time.monotonic() - since)

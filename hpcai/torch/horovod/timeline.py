@@ -24,7 +24,8 @@ class Trace:
             self._file = open(path, "w", buffering=1)  # noqa: SIM115  # open as long as the trace goes on
         except OSError as error:
             raise UsageError(f"the timeline cannot be written: {error}") from None
-        self.marks_meetings, self._rows = marks_meetings, dict[str, int]()
+        self.marks_meetings = marks_meetings
+        self._rows = dict[str, int]()
         self._began_ns = time.time_ns()
         self._file.write("[\n")
         self._write_metadata(0, start_time_since_epoch_in_micros=self._began_ns // 1000)

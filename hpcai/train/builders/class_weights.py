@@ -56,7 +56,8 @@ def balanced(counts: Array) -> Array:
 
 def with_weighted_loss(model: Model, has_class_weights: bool, dataset: Dataset) -> Model:
     """Return the model with the data's class or sample weights in its loss. Raises: UsageError for a loss that takes none."""
-    loss, weights = model.loss, dataset.class_weights
+    loss = model.loss
+    weights = dataset.class_weights
     if dataset.sample_weights is not None:
         if loss.is_weighted or not (
             loss.evaluate is losses.unweighted or (loss.name == "mean_squared_error" and not is_external(model))
@@ -87,7 +88,8 @@ def _per_class(requested: tuple[Any, ...], names: list[str]) -> Array:
                 f"({name_list(names)}); give one for each, in that order, or NAME=W,..."
             )
         return np.array(requested, np.float64)
-    index_of, weights = {name: i for i, name in enumerate(names)}, np.ones(len(names))
+    index_of = {name: i for i, name in enumerate(names)}
+    weights = np.ones(len(names))
     for name, weight in requested:
         if name not in index_of:
             raise UsageError(

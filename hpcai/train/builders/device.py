@@ -35,7 +35,8 @@ def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any
         return np
     if compute.needing_cpu:
         return _take_cpu(comm, f"{compute.needing_cpu} needs it")
-    xp, problem = np, ""
+    xp = np
+    problem = ""
     try:
         xp = device.gpu(comm.split_by_node().rank if gpu is None else gpu)
         if compute.uses_bf16:
@@ -66,7 +67,8 @@ def gpu_after_failure(compute: Compute, comm: Communicator, joins: bool) -> int 
     """
     if compute.device == "cpu":
         return None
-    node, taken = comm.split_by_node(), list[int]()
+    node = comm.split_by_node()
+    taken = list[int]()
     for current, is_new in node.allgather_object((_current_gpu(), joins)):
         first_free = next(number for number in itertools.count() if number not in taken)
         taken.append(first_free if is_new and current in taken else current)

@@ -94,7 +94,8 @@ def check_forward(name: str, model: Model, dataset: Dataset, divided: bool = Fal
         return
     samples = np.arange(min(2, dataset.train_samples))
     x, target = dataset.source().gather(samples, np.float32)
-    x, target = to_library(x, xp), to_library(target, xp)
+    x = to_library(x, xp)
+    target = to_library(target, xp)
     where = "" if xp is np else " on a GPU"
     for layer, cache in zip(model.layers, caches(model), strict=True):
         cache["moment"] = None

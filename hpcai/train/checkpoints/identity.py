@@ -121,7 +121,8 @@ def _as_option(name: str, value: Any) -> str:
 
 def _check_data(checkpoint: CheckpointReader, replica: Replica) -> None:
     """Raise CheckpointError if the contents of the data have changed; their location may change."""
-    before, now = checkpoint.meta.get("data"), data_of(replica)
+    before = checkpoint.meta.get("data")
+    now = data_of(replica)
     if not isinstance(before, dict) or now is None:
         log.warn(f"{checkpoint.path} does not describe its data, so data are not compared")
     elif difference := changed_data(before, now):

@@ -138,7 +138,8 @@ Search = Callable[[Callable[[CheckpointReader], _Loaded]], _Loaded | None]
 def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
     meta = loaded.source.meta
     initial_weights.keep_eos_tokens(replica, loaded.source)
-    layout_index, counters = arrays.layout_index(replica), meta["counters"]
+    layout_index = arrays.layout_index(replica)
+    counters = meta["counters"]
     named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     restoring.restore(replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named)
     progress = Progress.of(meta["progress"])

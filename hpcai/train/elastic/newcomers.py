@@ -61,7 +61,9 @@ def spawn_ranks(training: Training) -> bool:
 
     Return False, on all ranks, if one of the earlier ranks failed meanwhile. The caller must then find the surviving ranks again.
     """
-    transport, larger, failure = training.membership.world, None, "a new one failed"
+    transport = training.membership.world
+    larger = None
+    failure = "a new one failed"
     time.sleep(QUIET_S)
     if not transport.all_agree(True):
         return False
@@ -97,7 +99,8 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
     comm.transport.connect_all()
     now = training.progress, training.replica.decided, training.summed_votes
     before = training.run.recoveries, training.lost, training.failed_at
-    share_of_cores, token = host.cores_per_rank(), training.run.locks.token
+    share_of_cores = host.cores_per_rank()
+    token = training.run.locks.token
     invitation = Invitation(
         training.plan, *now, training.membership.target_size, share_of_cores, *before, token, training.in_script
     )

@@ -56,8 +56,11 @@ def recover(training: Training) -> None:
     Raises, on all ranks alike: RanksLost if the only copies of a shard were on failed ranks; StallError if the same step has
     stalled twice although no rank failed.
     """
-    began, before, training.failed_at = perf_counter(), training.comm.size, time.time()
-    names, training.lost = list(range(before)), []
+    began = perf_counter()
+    before = training.comm.size
+    training.failed_at = time.time()
+    names = list(range(before))
+    training.lost = []
     _regroup(training, names)
     if not training.lost:
         _require_recoverable(training)
@@ -108,7 +111,8 @@ def _regroup(training: Training, names: list[int]) -> None:
 
 def _shrink(training: Training) -> list[int]:
     """Continue on the surviving ranks; return the failed ones."""
-    membership, outcome = training.membership, None
+    membership = training.membership
+    outcome = None
 
     def among_survivors() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
         transport = membership.training()
@@ -139,7 +143,8 @@ def _shrink(training: Training) -> list[int]:
 
 def _rebuild(training: Training, comm: Communicator, reports: list[SurvivorReport]) -> RankState:
     """Return this rank's state among fewer ranks, at the same step. Collective. `training` stays usable for another attempt."""
-    alive, old = {report.rank for report in reports}, training.replica
+    alive = {report.rank for report in reports}
+    old = training.replica
     _require_shards(training, {rank for report in reports for rank in report.shards})
     _align_step(training, reports)
     # The longest history counts, and of equally long ones the lowest rank's.
@@ -163,7 +168,8 @@ def _shards(replica: Replica) -> list[int]:
 
 def _require_shards(training: Training, shards: Collection[int]) -> None:
     """Raise RanksLost unless the survivors have all shards. shards: the former ranks whose shards they have."""
-    entries, base = training.replica.persistent(), find_state(training.replica.state, Sharded)
+    entries = training.replica.persistent()
+    base = find_state(training.replica.state, Sharded)
     if base is None or all(entry.placement != "shard" for entry in entries):
         return
     lost = [rank for rank in range(training.comm.size) if base.owned_by(rank) and rank not in shards]
@@ -176,7 +182,8 @@ def _require_shards(training: Training, shards: Collection[int]) -> None:
 
 def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
     """Bring this rank to the step of the others: finish a decided step, or undo the changes of an undecided one."""
-    replica, step_number = training.replica, training.progress.step
+    replica = training.replica
+    step_number = training.progress.step
     if not replica.role.lockstep:  # a failure finds such ranks at the same point: see Strategy.together
         return
     decided = max(
@@ -187,7 +194,8 @@ def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
         if not math.isfinite(totals.grad_norm) and not skips_overflow(replica.state):  # update would ask all ranks
             raise NonFiniteError(f"the gradient became infinite in step {step_number + 1}")
         if replica.decided is None or replica.decided[0] != step_number:
-            replica.decided, replica.updated = decided, False
+            replica.decided = decided
+            replica.updated = False
         if not replica.updated:
             step.update(replica, totals, step_number, training.schedule(step_number))
         training.completed(

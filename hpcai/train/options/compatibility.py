@@ -299,7 +299,8 @@ def value_text(value: Any) -> str:
 
 def _check_numbers(options: Options) -> None:
     """Raise UsageError for numbers that do not fit each other."""
-    batch, strategy = options.batch, options.strategy
+    batch = options.batch
+    strategy = options.strategy
     if batch % options.micro_batches:
         raise UsageError(f"--batch {batch} is not divisible by --micro-batches {options.micro_batches}")
     if options.compress == "reproducible" and batch > options.fixed_micro_batch * MAX_CONTRIBUTIONS:
@@ -319,7 +320,8 @@ def _check_numbers(options: Options) -> None:
 
 def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
     """Raise UsageError for numbers that do not fit the number of data-parallel ranks."""
-    batch, workers = options.batch, strategies.workers(options.strategy, options.servers, axes.dp)
+    batch = options.batch
+    workers = strategies.workers(options.strategy, options.servers, axes.dp)
     if strategies.has_servers(options.strategy) and axes.dp <= options.servers:
         raise UsageError(
             f"--strategy {options.strategy} with {counted(options.servers, 'server')} needs workers too: start "

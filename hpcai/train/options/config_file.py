@@ -10,9 +10,12 @@ import yaml
 
 from hpcai.errors import UsageError
 
-MAX_BYTES, MAX_VALUES, MAX_DEPTH = 1 << 16, 2000, 5
+MAX_BYTES = 1 << 16
+MAX_VALUES = 2000
+MAX_DEPTH = 5
 
-_NULL, _STANDARD = "tag:yaml.org,2002:null", "tag:yaml.org,2002:"
+_NULL = "tag:yaml.org,2002:null"
+_STANDARD = "tag:yaml.org,2002:"
 
 
 def read(path: str) -> dict[str, Any]:

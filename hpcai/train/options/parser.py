@@ -73,7 +73,8 @@ def collect(kind: type, arguments: Sequence[str], variables: Mapping[str, str]) 
     from hpcai.train.options.help import Flags  # here, since only rank 0 parses
 
     flags = vars(Flags(readers_of(kind)).parse_args(list(arguments)))
-    print_only, files = flags.pop("print_config"), flags.pop("config")
+    print_only = flags.pop("print_config")
+    files = flags.pop("config")
     flags = _by_new_names(flags, flag)
     if empty := [name for name, value in variables.items() if not value]:
         raise UsageError(f"${variable(empty[0])} is empty; give it a value or unset it")

@@ -23,9 +23,11 @@ from hpcai.train.options import own_name
 MAX_F32 = 3e38
 """The upper bound of numbers that become f32."""
 
-MAX_TEXT_LENGTH, MAX_NAMES = 4096, 1000
+MAX_TEXT_LENGTH = 4096
+MAX_NAMES = 1000
 
-_ON, _OFF = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
+_ON = ("true", "yes", "on", "1")
+_OFF = ("false", "no", "off", "0")
 
 
 class UnknownChoice(ValueError):

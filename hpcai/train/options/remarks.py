@@ -123,7 +123,8 @@ def at_start(
 
 def without_effect(options: Options, axes: Sizes) -> list[str]:
     """Return a line for each option that has no effect. Options at their default are skipped, since files list all options."""
-    settings, lines = vars(options) | axes._asdict(), []
+    settings = vars(options) | axes._asdict()
+    lines = []
     if options.compress != "none":
         settings["zero"] = 0  # compressed gradients are all-reduced whole, also with --zero 1
     for field in dataclasses.fields(options):
@@ -151,7 +152,9 @@ def _unused_patterns(options: Options, arrays: Sequence[str]) -> list[str]:
 
 def _surprises(options: Options, samples: int, per_epoch: int, total: int, validates: bool) -> Iterator[str]:
     """Yield a line for each option whose effect is surprising for this amount of data and this number of steps."""
-    length, epochs, steps = counted(total, "step"), options.epochs, options.steps
+    length = counted(total, "step")
+    epochs = options.epochs
+    steps = options.steps
     if options.batch > samples:
         yield f"--batch {options.batch} is more than the {counted(samples, 'training sample')}: each step uses all of them"
     if epochs and steps and epochs * per_epoch < steps:
@@ -206,7 +209,8 @@ def changed(before: Any, options: Options) -> str:
     """
     if not isinstance(before, Mapping):
         return ""
-    now, before = recorded(options), {RENAMED.get(name, name): value for name, value in before.items()}
+    now = recorded(options)
+    before = {RENAMED.get(name, name): value for name, value in before.items()}
     names = (*AFFECT_RESULTS, *AFFECT_COSINE) if options.lr_schedule == "cosine" else AFFECT_RESULTS
     changes = [
         f"{flag(name)} {_short_text(now[name])} (was {_short_text(before[name])})"

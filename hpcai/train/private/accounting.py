@@ -84,14 +84,16 @@ def noise_for(budget: float, delta: float, before: StepCounts, rate: float, coun
     def excess(log_noise: float) -> float:
         return math.log((epsilon(with_more(before, rate, math.exp(log_noise), count), delta) + 1e-9) / budget)
 
-    least, most = math.log(MIN_NOISE_MULTIPLIER), math.log(MAX_NOISE_MULTIPLIER)
+    least = math.log(MIN_NOISE_MULTIPLIER)
+    most = math.log(MAX_NOISE_MULTIPLIER)
     low = high = 0.0
     while excess(high) > 0:
         if high == most:
             raise UsageError(
                 f"--private: no noise multiplier up to {MAX_NOISE_MULTIPLIER:g} gives epsilon {budget:g}; raise epsilon"
             )
-        low, high = high, min(most, high + 1)
+        low = high
+        high = min(most, high + 1)
     while excess(low) <= 0:
         if low == least:
             return MIN_NOISE_MULTIPLIER
@@ -104,7 +106,9 @@ def noise_for(budget: float, delta: float, before: StepCounts, rate: float, coun
 
 def steps_within(budget: float, delta: float, before: StepCounts, rate: float, noise: float, most: int) -> int:
     """Return how many further steps, up to `most`, keep epsilon within the budget."""
-    fit, count, too_many = 0, most, most + 1
+    fit = 0
+    count = most
+    too_many = most + 1
     while too_many - fit > 1:
         if epsilon(with_more(before, rate, noise, count), delta) <= budget:
             fit = count

@@ -87,9 +87,12 @@ def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
 
 def announce(training: Training, has_weights: bool) -> None:
     """Print the guarantee that the run will have at its end, and what the guarantee leaves out. On rank 0."""
-    book, step, dataset = training.progress.privacy, training.progress.step, training.dataset
+    book = training.progress.privacy
+    step = training.progress.step
+    dataset = training.dataset
     assert book is not None
-    last, current = ledger.last_step(book, step, training.total), book["starts"][-1]
+    last = ledger.last_step(book, step, training.total)
+    current = book["starts"][-1]
     steps = accounting.with_more(
         ledger.counts(book["starts"]), current["sample_rate"], current["noise_multiplier"], max(0, last - step)
     )
@@ -120,7 +123,9 @@ def settle(training: Training) -> None:
 
 def make_step(training: Training) -> None:
     """Reserve the next step in the ledger's file if it is not reserved yet, and make it. Collective. Raises: OSError."""
-    book, replica, step = training.progress.privacy, training.replica, training.progress.step
+    book = training.progress.privacy
+    replica = training.replica
+    step = training.progress.step
     assert book is not None
     current = book["starts"][-1]
     if current["steps"] >= training.reserved_steps:

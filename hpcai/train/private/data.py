@@ -112,7 +112,8 @@ def _is_cut_from(x: Array, x_test: Array) -> bool:
 def _of_arrays(name: str, parts: dict[str, Any], settings: DataSettings, data_options: DataOptions) -> Dataset:
     """Return the data set that has the test samples' encoding."""
     columns = arrays.column_names(parts["x_test"])
-    x, y = arrays.as_array(name, "x", parts["x_train"], columns or ()), arrays.as_array(name, "y", parts["y_train"])
+    x = arrays.as_array(name, "x", parts["x_train"], columns or ())
+    y = arrays.as_array(name, "y", parts["y_train"])
     tests = {
         "x_test": arrays.as_array(name, "x_test", parts["x_test"]),
         "y_test": arrays.as_array(name, "y_test", parts["y_test"]),

@@ -65,12 +65,19 @@ def opened(earlier: Sequence[Start], settings: dict[str, float], rate: float, st
     With a budget, a run that continues its plan keeps its noise, and ends early by the steps that were lost. Another plan gets
     the noise that the rest of the budget allows. Raises: UsageError if the budget allows no step.
     """
-    budget, delta, left, before = settings.get("epsilon"), settings["delta"], max(0, total - step), counts(earlier)
-    noise, limit, plan = settings.get("noise_multiplier"), None, None
+    budget = settings.get("epsilon")
+    delta = settings["delta"]
+    left = max(0, total - step)
+    before = counts(earlier)
+    noise = settings.get("noise_multiplier")
+    limit = None
+    plan = None
     if budget is not None:
-        plan, spent = [budget, delta, total], accounting.epsilon(before, delta)
+        plan = [budget, delta, total]
+        spent = accounting.epsilon(before, delta)
         if earlier and ((earlier[-1]["plan"], earlier[-1]["sample_rate"]) == (plan, rate) or not left):
-            noise, plan = earlier[-1]["noise_multiplier"], earlier[-1]["plan"]
+            noise = earlier[-1]["noise_multiplier"]
+            plan = earlier[-1]["plan"]
         elif spent < NEARLY_ALL * budget:
             noise = accounting.noise_for(budget, delta, before, rate, left)
         limit = 0 if noise is None else accounting.steps_within(budget, delta, before, rate, noise, left)
@@ -105,6 +112,7 @@ def reservation(ledger: Ledger, total: int) -> int:
 
 def statement(ledger: Ledger) -> dict[str, Any]:
     """Return the guarantee after the ledger's steps, with the current start's noise multiplier and sample rate, as JSON."""
-    steps, current = counts(ledger["starts"]), ledger["starts"][-1]
+    steps = counts(ledger["starts"])
+    current = ledger["starts"][-1]
     guarantee = {"epsilon": accounting.epsilon(steps, ledger["delta"]), "delta": ledger["delta"], "steps": sum(steps.values())}
     return guarantee | {name: current[name] for name in ("noise_multiplier", "sample_rate")}

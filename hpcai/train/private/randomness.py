@@ -36,7 +36,8 @@ def _words(count: int, itemsize: int) -> Array:
 
 def _uniform(count: int, dtype: np.dtype) -> Array:
     """Return numbers in (0, 1]. Small numbers have all their digits too, since they make the tails of the distributions."""
-    words, unit = _words(count, dtype.itemsize), 2.0 ** (-8 * dtype.itemsize)
+    words = _words(count, dtype.itemsize)
+    unit = 2.0 ** (-8 * dtype.itemsize)
     numbers = words.astype(dtype)
     if words.min() < FEW_BITS:
         small = np.flatnonzero(words < FEW_BITS)
@@ -52,7 +53,8 @@ def poisson_sample(n: int, rate: float) -> Array:
     """
     if rate >= 1:
         return np.arange(n)
-    parts, last = [], -1
+    parts = []
+    last = -1
     while last < n:
         gaps = np.log(_uniform(int(1.2 * n * rate) + 16, np.dtype(np.float64))) / math.log1p(-rate)
         parts.append(last + np.cumsum(gaps.astype(np.int64) + 1))

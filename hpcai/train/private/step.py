@@ -39,7 +39,8 @@ def private_step(replica: Replica, dataset: Dataset, mechanism: Mechanism, step:
 
     The report has the loss 0 and the expected number of targets.
     """
-    started, world = perf_counter(), replica.mesh.world
+    started = perf_counter()
+    world = replica.mesh.world
     batch = world.on_root(lambda: randomness.poisson_sample(dataset.train_samples, mechanism.sample_rate))
     comm_s = noisy_mean_into(replica, dataset, batch, mechanism)
     before = perf_counter()
@@ -47,7 +48,8 @@ def private_step(replica: Replica, dataset: Dataset, mechanism: Mechanism, step:
     comm_s += perf_counter() - before
     targets = mechanism.batch * dataset.targets_a_sample
     totals = replica.strategy.finalize(replica.state, Totals(0.0, targets, math.nan, comm_s, votes))
-    replica.decided, replica.updated = (step, totals), False
+    replica.decided = (step, totals)
+    replica.updated = False
     update(replica, totals, step, lr)
     return publish_parameters(replica, StepReport(0.0, targets, totals.grad_norm, perf_counter() - started, comm_s, votes))
 
@@ -78,7 +80,8 @@ def _add_clipped(replica: Replica, micros: Sequence[MicroBatch], mechanism: Mech
 
     targets: of a sample, whose loss is their mean. Collective.
     """
-    model, sink = replica.model, replica.gradients
+    model = replica.model
+    sink = replica.gradients
     if (external := per_sample.external(model)) is not None:
         (micro,), params, grads = micros, replica.weights[0], sink[0]
         external.sum_into(grads, params, micro.x, micro.target, mechanism.clip, 1 / mechanism.batch, randomness.secret_number())
@@ -100,7 +103,8 @@ def _per_sample_gradients(replica: Replica, micros: Sequence[MicroBatch], target
     Dropout gets a secret in place of the step's number. With known masks, a sample would change the gradients of the samples
     after it, whose positions in the batch it shifts.
     """
-    split, layers = tensor.split(replica.mesh.tp), replica.model.layers
+    split = tensor.split(replica.mesh.tp)
+    layers = replica.model.layers
     passes = replica.pipeline.deferred(micros, replica.weights, 1 / targets, randomness.secret_number())
     return [
         per_sample.gradients([per_sample.LayerPass(layers[i], caches[i], dy, len(micro.x), split) for i, dy in deferred])
@@ -112,7 +116,8 @@ def _per_sample_gradients(replica: Replica, micros: Sequence[MicroBatch], target
 
 def clip_factors(replica: Replica, gradients: dict[str, PerSample], samples: int, limit: float) -> Array:
     """Return the factor for each sample's gradient, whose norm spans the parameters of all stages and parts. Collective."""
-    mesh, squares = replica.mesh, np.zeros(samples)
+    mesh = replica.mesh
+    squares = np.zeros(samples)
     parameters = models.parameters(replica.model) if mesh.tp.rank else {}
     for name, terms in gradients.items():
         if not mesh.tp.rank or parameters[name].whole is not None:  # the first rank counts the arrays that all have

@@ -65,7 +65,8 @@ def _rehearse(options: Options, comm: Communicator) -> None:
     if finds_lr:
         comm.on_root(lambda: outputs.require_writable(plan.outputs, origins))
     plan = resolve.with_kept_zeros(plan, dataset, comm)
-    layers, activation_bytes = list[LayerSummary](), 0
+    layers = list[LayerSummary]()
+    activation_bytes = 0
     if finds_lr:
         memory_check.require(plan, dataset, comm)
     else:
@@ -115,7 +116,8 @@ def _steps(batching: Batching, dataset: Dataset, replica: Replica) -> Iterator[t
     """Yield the inputs of each step, without end: x, target, samples of the global batch, and the step's number."""
     samples = min(batching.size, dataset.train_samples)
     dataset = placement.to_device(dataset, namespace(replica.params))
-    rows, step = sample_buffer(dataset, samples, replica), 0
+    rows = sample_buffer(dataset, samples, replica)
+    step = 0
     while True:
         yield *batch_of(dataset, batching, replica, step, rows), step
         step += 1

@@ -44,7 +44,8 @@ class RangeTest:
 
     def __init__(self) -> None:
         self.tried: list[RateTrial] = []
-        self._mean, self._best = 0.0, math.inf
+        self._mean = 0.0
+        self._best = math.inf
 
     @property
     def lr(self) -> float:
@@ -74,7 +75,8 @@ def suggested(tried: list[RateTrial]) -> float | None:
         return None
     losses = np.array([trial.smoothed for trial in tried])
     upto = SKIPPED + int(losses[SKIPPED:].argmin()) + 1
-    centred, mean = np.empty(upto), losses[upto - 1]
+    centred = np.empty(upto)
+    mean = losses[upto - 1]
     for i in reversed(range(upto)):
         mean = SMOOTHING * mean + (1 - SMOOTHING) * losses[i]
         centred[i] = mean

@@ -83,7 +83,8 @@ def _rows(measured: StepTimes) -> list[str]:
 def predicted(measured: StepTimes) -> dict[str, float]:
     """Return the seconds of a step for each value of --strategy, some with further options."""
     computing, reduced, agreed, mixed, votes = measured
-    slowest, even = max(computing), len(computing) / sum(1 / seconds for seconds in computing)
+    slowest = max(computing)
+    even = len(computing) / sum(1 / seconds for seconds in computing)
     compressed = best(reduced)
     steps = {"sync": slowest + reduced[0].seconds + votes}
     if compressed.name != reduced[0].name:

@@ -120,7 +120,8 @@ def range_test(
     axes.plot(rates, smoothed, color="tab:blue", label="smoothed")
     if rate is not None:
         axes.axvline(rate, color="tab:orange", linestyle="--", label=f"suggestion: {rate:.2g}")
-    low, high = min(smoothed), smoothed[0]
+    low = min(smoothed)
+    high = smoothed[0]
     height = abs(high - low) or abs(high) or 1.0  # a loss that only grows begins with its lowest value
     axes.set(
         xscale="log",

@@ -64,7 +64,8 @@ def _version(package: str) -> str:
 
 def _code() -> dict[str, str] | None:
     """Return the current folder's commit and the SHA-256 of its uncommitted changes ("" if none); None without git."""
-    commit, changes = _git("rev-parse", "HEAD"), _git("diff", "HEAD", "--binary", "--no-ext-diff")
+    commit = _git("rev-parse", "HEAD")
+    changes = _git("diff", "HEAD", "--binary", "--no-ext-diff")
     if commit is None or changes is None:
         return None
     return {"commit": commit.decode().strip(), "changes": hashlib.sha256(changes).hexdigest() if changes else ""}

@@ -74,11 +74,14 @@ class RankStats:
 
     def __init__(self, replica: Replica, folder: Path):
         """folder: the run's folder, whose free space is reported."""
-        self.folder, self.due = folder, perf_counter() + INTERVAL_S
+        self.folder = folder
+        self.due = perf_counter() + INTERVAL_S
         xp = namespace(replica.params)
         gpus = [] if xp.__name__ != "cupy" else [lambda: nvidia.gpu(xp.cuda.Device().pci_bus_id)]
-        self.meter, self.energy = energy.Meter(energy.rapl, *gpus), dict[str, Any]()
-        self.machine, self.before = host.boot_id() or os.uname().nodename, (0.0, 0.0)
+        self.meter = energy.Meter(energy.rapl, *gpus)
+        self.energy = dict[str, Any]()
+        self.machine = host.boot_id() or os.uname().nodename
+        self.before = (0.0, 0.0)
 
     def restart(self) -> None:
         """Reset the waiting times, after the set of ranks has changed."""

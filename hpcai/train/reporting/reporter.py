@@ -94,7 +94,8 @@ class Reporter:
         changes: describes the options that differ from the resumed checkpoint's.
         """
         self.run.open_events(changes)
-        axes, arrays = self.replica.mesh.sizes, [slot.name for slot in self.replica.whole.layout.slots]
+        axes = self.replica.mesh.sizes
+        arrays = [slot.name for slot in self.replica.whole.layout.slots]
         for remark in self.record.remarks(
             axes, self.dataset.train_samples, self.per_epoch, self.total, self.dataset.validates, arrays
         ):
@@ -188,7 +189,8 @@ class Reporter:
         """Report an epoch by its record (see Progress)."""
         if self.comm.rank != 0:
             return
-        accuracy, number = record["test_accuracy"], self.progress.epochs
+        accuracy = record["test_accuracy"]
+        number = self.progress.epochs
         score = f"test loss {record['test_loss']:.4f}" + ("" if accuracy is None else f"   test accuracy {accuracy:.4f}")
         if "validation_loss" in record:
             score += f"   validation loss {record['validation_loss']:.4f}"
@@ -230,7 +232,8 @@ class Reporter:
         written = [path, self.metrics_path, self.folder / "checkpoints"]
         if self.files.plot:
             title = f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
-            unit, target = curve.loss_unit(self.replica.whole.loss.name, self.dataset), self.dataset.target_name
+            unit = curve.loss_unit(self.replica.whole.loss.name, self.dataset)
+            target = self.dataset.target_name
             curve.plot(self.metrics_path, self.progress.history, self.folder / "loss.png", title, unit, target)
             written.append(self.folder / "loss.png")
         if self.files.trace_file:

@@ -19,14 +19,18 @@ class WaitTimer:
 
     def __init__(self, comm: Communicator, servers: int = 0):
         """servers: the number of parameter servers. They are the last ranks and always wait, so they are not compared."""
-        self.comm, self.servers = comm, servers
-        self.steps, self.waited_s, self.spent_s = 0, 0.0, 0.0
+        self.comm = comm
+        self.servers = servers
+        self.steps = 0
+        self.waited_s = 0.0
+        self.spent_s = 0.0
         self.summary: dict[str, Any] | None = None
 
     @contextlib.contextmanager
     def timing_step(self) -> Iterator[None]:
         """Measure the step that runs within this context."""
-        waited, begin = self._waited_s(), perf_counter()
+        waited = self._waited_s()
+        begin = perf_counter()
         yield
         self.add_step(self._waited_s() - waited, perf_counter() - begin)
 

@@ -152,7 +152,8 @@ def compression(replica: Replica) -> dict[str, Any]:
     sender: whose bytes are counted, "rank", or "node" on several nodes with several data-parallel ranks.
     error: on this rank, the norm of its residual over the norm of the mean gradient; None without error feedback.
     """
-    buckets, dp = [], replica.mesh.dp
+    buckets = []
+    dp = replica.mesh.dp
     by_node = has_two_levels(dp.layout)
     state = find_state(replica.state, CompressionState)
     assert state is not None

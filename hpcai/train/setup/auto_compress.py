@@ -62,13 +62,16 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     if resumed is not None and is_own_codec(resumed):  # a checkpoint must not choose code to run
         raise UsageError(f"--compress auto: the resumed run had a codec of its own; give --compress {resumed}, or another codec")
     if resumed is not None:
-        reason, name = "as in the run that is resumed", resumed
+        reason = "as in the run that is resumed"
+        name = resumed
     elif comm.size == 1:
-        reason, name = "there is only one rank", "none"
+        reason = "there is only one rank"
+        name = "none"
     else:
         predictions = predicted(plan, new_replica(uncompressed(plan), dataset, comm), dataset, comm, CANDIDATES)
         best = advice.best(predictions)
-        reason, name = "; ".join(f"{prediction.name} {1e3 * prediction.seconds:.2f} ms" for prediction in predictions), best.name
+        reason = "; ".join(f"{prediction.name} {1e3 * prediction.seconds:.2f} ms" for prediction in predictions)
+        name = best.name
     if comm.rank == 0:
         print(f"--compress auto takes {name} ({reason})", file=sys.stderr)
     return str(name)
@@ -108,7 +111,8 @@ def own_computing_s(replica: Replica, batch: int, dataset: Dataset, comm: Commun
     """
     index = sharding.shard(np.arange(min(batch, dataset.train_samples)), comm.rank, comm.size)
     x, target = dataset.source().gather(index, replica.params.dtype)
-    times, base = [], find_state(replica.state, Sharded)
+    times = []
+    base = find_state(replica.state, Sharded)
     assert base is not None
     for step in range(steps):
         comm.barrier()

@@ -151,7 +151,9 @@ def tokens_of(settings: DataSettings, origins: Origins, with_settings: bool = Fa
         if is_text and origins.weights and hub.folder_of(origins.weights):
             return load_tokenizer(origins.weights, finding.newest(origins.weights).described.inputs.classes)
         return BYTES
-    source, classes, own = origins.weights or ("" if settings.tokenizer else str(path.parent)), 0, None
+    source = origins.weights or ("" if settings.tokenizer else str(path.parent))
+    classes = 0
+    own = None
     with contextlib.suppress(CheckpointError):  # a new run has no checkpoint yet
         if source:
             checkpoint = finding.newest(source)

@@ -103,7 +103,8 @@ def _frozen_bytes(compute: Compute, elements: int, axes: meshes.Sizes, shared: b
 
 def shortage(plan: TrainingPlan, need: MemoryNeed, comm: Communicator) -> str:
     """Return a message, the same on all ranks, if the ranks that share a pool need more than is free; else "". Collective."""
-    xp, rank_bytes = placement.library(plan.compute, comm), sum(need.by_use.values())
+    xp = placement.library(plan.compute, comm)
+    rank_bytes = sum(need.by_use.values())
     own_pools = pools() if xp is np else [_device(xp)]
     # A process's own limit matters only if it is too low. Leaving it out keeps the table as short as the list of nodes.
     own_pools = [pool for pool in own_pools if pool.is_shared or rank_bytes > pool.free]
@@ -190,7 +191,9 @@ def _fewer_activations(model: ModelSettings) -> list[str]:
 
 def pools() -> list[MemoryPool]:
     """Return the pools of memory that limit this process: its machine, its control groups, and its own limit (ulimit -v)."""
-    node, boot, limits = os.uname().nodename, host.boot_id(), []
+    node = os.uname().nodename
+    boot = host.boot_id()
+    limits = []
     if (free := memory.machine()) is not None:
         limits.append(MemoryPool(f"node {node}", boot, free))
     for group, free in memory.control_groups():
@@ -203,7 +206,8 @@ def pools() -> list[MemoryPool]:
 
 def _device(xp: Any) -> MemoryPool:
     """Return the memory of this rank's device, which several ranks may share."""
-    gpu, node = xp.cuda.Device(), os.uname().nodename
+    gpu = xp.cuda.Device()
+    node = os.uname().nodename
     return MemoryPool(f"device {gpu.id} of node {node}", f"{host.boot_id()} {gpu.pci_bus_id}", device.free_bytes(xp))
 
 

@@ -42,7 +42,9 @@ def layout_index(replica: Replica) -> int:
 
 def runs(replica: Replica) -> list[ArrayRun]:
     """Return the runs that this rank writes, without copies."""
-    dp, entries, own_runs = replica.mesh.dp, replica.persistent(), list[ArrayRun]()
+    dp = replica.mesh.dp
+    entries = replica.persistent()
+    own_runs = list[ArrayRun]()
     shared_bytes = sum(entry.array.nbytes for entry in entries if entry.array is not None and entry.placement == "replicated")
     writers = max(1, min(dp.size, shared_bytes // SMALLEST_SHARD_BYTES))
     for entry in entries:

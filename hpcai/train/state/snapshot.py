@@ -30,7 +30,8 @@ class Snapshot:
 
     def __init__(self, xp: Any, transport: Transport):
         """xp: the library of the arrays. transport: provides the time limit of waits."""
-        self._xp, self._transport = xp, transport
+        self._xp = xp
+        self._transport = transport
         self._stream: Any = None
         self._watched: streams.WatchedWork | None = None
         self._pinned: pinned.Pinned | None = None
@@ -65,7 +66,8 @@ class Snapshot:
         self._may_change = False
 
     def _copy(self, into: Array, x: Array) -> None:
-        cuda, to = self._xp.cuda.runtime, into.__array_interface__["data"][0]
+        cuda = self._xp.cuda.runtime
+        to = into.__array_interface__["data"][0]
         self._arrays.append(x)  # keeps the GPU from reusing its memory
         cuda.memcpyAsync(to, x.data.ptr, x.nbytes, cuda.memcpyDefault, self._stream.ptr)  # type: ignore[attr-defined]
 
@@ -78,7 +80,8 @@ class Snapshot:
 
     def waiter(self) -> Callable[[], None]:
         """Return a function that waits until the copies are in the buffer. Any thread may call that function, once."""
-        arrays, self._arrays = self._arrays, []
+        arrays = self._arrays
+        self._arrays = []
         if not arrays or self._watched is None:
             return lambda: None
         return partial(_wait, self._watched.event, arrays, self._pinned)

@@ -36,7 +36,8 @@ def rebuild_replica(
         broadcast_state(fresh)
         _start_newcomers_at_mean(fresh, old is None)
     fresh.strategy.restored(fresh.state)
-    fresh.decided, fresh.updated = decided, True
+    fresh.decided = decided
+    fresh.updated = True
     if old is not None:
         fresh.votes = old.votes
     return fresh
@@ -52,14 +53,16 @@ def _bucket_bytes(old: Replica | None, comm: Communicator) -> int | None:
 
 def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
     """Fill the state of a fresh replica from this rank's former replica, if any, and from other ranks. Collective."""
-    dp, old_entries = fresh.mesh.dp, [] if old is None else old.persistent()
+    dp = fresh.mesh.dp
+    old_entries = [] if old is None else old.persistent()
     by_name = {entry.name: entry for entry in old_entries if entry.placement in ("replicated", "shard", "global", "counter")}
     replica_state = {entry.name: entry for entry in old_entries if _is_replica_state(entry)}
     residual = _rescaled_residual(old, dp.size)
     node_residual = _summed_on_node(residual, fresh)
     same_buckets = old is not None and old.buckets == fresh.buckets
     for entry in fresh.persistent():
-        source, array = by_name.get(entry.name), entry.array
+        source = by_name.get(entry.name)
+        array = entry.array
         if array is None:  # a counter
             if entry.name.startswith("reducer.") and not same_buckets:
                 source = by_name.get("reducer.0")
@@ -113,7 +116,8 @@ def _rescaled_residual(old: Replica | None, ranks: int) -> Array | None:
     residuals = [entry for entry in entries if entry.placement in placements and not _is_replica_state(entry)]
     if old is None or not residuals:
         return None
-    dp, flat = old.mesh.dp, namespace(old.params).zeros(old.model.layout.size, np.float32)
+    dp = old.mesh.dp
+    flat = namespace(old.params).zeros(old.model.layout.size, np.float32)
     for entry in residuals:
         assert entry.array is not None
         weight = dp.size if entry.placement == "owner_share" else 1  # an owner's residual is in units of the mean
@@ -164,7 +168,8 @@ def _take_shard(entry: PersistentArray, whole: Array) -> None:
 
 def broadcast_state(fresh: Replica, root: int = 0) -> None:
     """Send the state that is equal on all ranks from rank `root` to the other ranks. Collective."""
-    dp, entries = fresh.mesh.dp, fresh.persistent()
+    dp = fresh.mesh.dp
+    entries = fresh.persistent()
     for entry in entries:
         if entry.placement in ("replicated", "global") and entry.array is not None:
             dp.broadcast(entry.array, root)

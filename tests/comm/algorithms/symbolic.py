@@ -30,7 +30,8 @@ from hpcai.comm.algorithms.schedule import (
 
 class Simulation:
     def __init__(self, layout, schedules, arrays, digests=None, sources=None):
-        self.layout, self.schedules = layout, schedules
+        self.layout = layout
+        self.schedules = schedules
         rng = np.random.default_rng(1)
         self.buffers = [(x.copy(), symbols(rng, schedule.scratch_bytes)) for x, schedule in zip(arrays, schedules, strict=True)]
         if sources is not None:
@@ -38,8 +39,10 @@ class Simulation:
         self.digests = digests or [1] * layout.size
         for rank, digest in enumerate(self.digests):
             self.memory(rank, DIGEST)[:] = digest
-        self.unmatched, self.complete = defaultdict(deque), set()
-        self.at_node, self.node_differs = defaultdict(dict), set()
+        self.unmatched = defaultdict(deque)
+        self.complete = set()
+        self.at_node = defaultdict(dict)
+        self.node_differs = set()
         self.mismatched = set()
 
     def memory(self, rank, span):
@@ -59,7 +62,8 @@ class Simulation:
         return [buffers[ARRAY] for buffers in self.buffers]
 
     def steps_of(self, rank):
-        in_flight, is_checked = {}, False
+        in_flight = {}
+        is_checked = False
 
         def touch(span, writes):
             assert is_checked or not (writes and span.buffer == ARRAY), "the array changes before the check"
@@ -122,7 +126,8 @@ class Simulation:
 
     def on_node(self, rank, step):
         node = self.layout.node_of(rank)
-        ranks, arrived = self.layout.nodes[node], self.at_node[node]
+        ranks = self.layout.nodes[node]
+        arrived = self.at_node[node]
         arrived[rank] = step
         if len(arrived) == len(ranks):
             del self.at_node[node]
@@ -212,7 +217,8 @@ def check(layout, call, schedules):
     simulation = Simulation(layout, schedules, inputs)
     for rank, result in enumerate(simulation.run()):
         if call.kind == "reduce_scatter":
-            result, expected = result[chunks[rank]], total[chunks[rank]]
+            result = result[chunks[rank]]
+            expected = total[chunks[rank]]
         elif call.kind == "alltoall":
             expected = inputs[:, chunks[rank]].reshape(-1)
         else:

@@ -62,7 +62,8 @@ def test_rails_become_fewer_as_chunks_get_small():
 
 
 def test_a_ring_has_a_link_for_each_step():
-    layout, call = NodeLayout(range(8)), Call("allreduce", 800, 4)
+    layout = NodeLayout(range(8))
+    call = Call("allreduce", 800, 4)
     schedules = {rank: table.build(layout, rank, call, "ring") for rank in range(8)}
     assert counter.longest_chain(schedules) == counter.work_of(schedules[0]).rounds == 3 + 2 * 7
     del schedules[5]
@@ -76,7 +77,8 @@ def test_the_count_is_what_ranks_send(monkeypatch, kind, length, tmp_path):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "3")
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.setenv("HPCAI_LOSSLESS", "0")
-    sent, send = Counter(), ThreadTransport.send
+    sent = Counter()
+    send = ThreadTransport.send
 
     def counting_send(transport, x, to, lane=0):
         source = transport.ranks[transport.rank]
@@ -91,7 +93,8 @@ def test_the_count_is_what_ranks_send(monkeypatch, kind, length, tmp_path):
             getattr(comm, kind)(np.ones((7, length // 7), np.int32))
 
     threads.run(7, program)
-    layout, call = NodeLayout.of_sizes([3, 3, 1]), Call(kind, length, 4)
+    layout = NodeLayout.of_sizes([3, 3, 1])
+    call = Call(kind, length, 4)
     for node, ranks in enumerate(layout.nodes):
         assert sum(sent[rank] for rank in ranks) == counter.bytes_leaving(layout, node, partial(schedule_of, layout, call))
 

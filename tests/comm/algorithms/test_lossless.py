@@ -162,7 +162,8 @@ def test_training_gives_the_same_bits_also_if_the_codec_changes_at_a_resume(size
 
 def calls_coded(comm, kinds, n=4000):
     """Return for each all-reduce of these values whether it was coded."""
-    arrays, counts = {kind: values(kind, n) for kind in set(kinds)}, [coded_bytes(comm)]
+    arrays = {kind: values(kind, n) for kind in set(kinds)}
+    counts = [coded_bytes(comm)]
     for kind in kinds:
         comm.allreduce(arrays[kind], "max", algorithm="ring")
         counts.append(coded_bytes(comm))

@@ -67,7 +67,8 @@ def check_all(monkeypatch, layout, draw):
 @pytest.mark.parametrize("size", [size if size < 9 else pytest.param(size, marks=pytest.mark.slow) for size in range(2, 65)])
 def test_every_schedule_gives_its_result(monkeypatch, size):
     draw = random.Random(size)
-    per_node, nodes = draw.randint(2, max(2, size // 2)), draw.randint(2, size)
+    per_node = draw.randint(2, max(2, size // 2))
+    nodes = draw.randint(2, size)
     blocks = NodeLayout(rank // per_node for rank in range(size))
     scattered = NodeLayout(draw.randrange(nodes) for _ in range(size))
     for layout in (NodeLayout(range(size)), blocks, scattered):
@@ -84,7 +85,8 @@ def test_larger_layouts(monkeypatch, name):
 def test_any_two_different_calls_end_in_a_mismatch_on_all_ranks(monkeypatch, hosts):
     """Also if only one rank of a node differs. The simulation asserts that no array changes, and that no message is too long."""
     monkeypatch.setattr(opening, "SHORT_BYTES", 1 << 11)
-    layout, draw = NodeLayout(hosts), random.Random(hosts)
+    layout = NodeLayout(hosts)
+    draw = random.Random(hosts)
     calls = [(draw_call(draw, kind, layout.size), algorithm) for kind in KINDS for algorithm in ALGORITHMS[:2]]
     calls.append((Call("agree"), ""))
     built = [schedules_of(layout, call, algorithm, FABRIC) for call, algorithm in calls]
@@ -130,7 +132,8 @@ def folding_early(steps):
     ],
 )
 def test_the_simulation_finds_planted_faults(plant, complaint):
-    layout, call = NodeLayout(range(3)), Call("allreduce", 12, 4)
+    layout = NodeLayout(range(3))
+    call = Call("allreduce", 12, 4)
     schedules = [schedule._replace(steps=plant(schedule.steps)) for schedule in schedules_of(layout, call, "ring", FABRIC)]
     with pytest.raises(AssertionError, match=complaint):
         symbolic.check(layout, call, schedules)

@@ -38,7 +38,8 @@ def random_call(rng, size):
     """Return a function that makes a drawn call on random bits, NaNs and infinities too, and returns the result's bytes."""
     kind = rng.choice(["allreduce", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"])
     dtype = list((DTYPES | CPU_DTYPES).values())[rng.integers(len(DTYPES | CPU_DTYPES))]
-    length, seed = size * int(rng.integers(rng.choice([2, 50, 3000, 20_000]))), int(rng.integers(1 << 30))
+    length = size * int(rng.integers(rng.choice([2, 50, 3000, 20_000])))
+    seed = int(rng.integers(1 << 30))
     length += 0 if kind == "alltoall" else int(rng.integers(size))
     named = {} if kind == "alltoall" else {"algorithm": str(rng.choice(["auto", "auto", "ring"]))}
     if kind == "allreduce":
@@ -140,7 +141,8 @@ def test_objects_of_any_lengths_are_gathered_between_nodes(monkeypatch, lengths)
 
 @pytest.mark.mpi(min_size=2)
 def test_a_wait_takes_a_message_whose_sender_waits_for_that(comm, monkeypatch):
-    nodes, x = across_nodes(comm, monkeypatch), np.full(1 << 20, comm.rank)
+    nodes = across_nodes(comm, monkeypatch)
+    x = np.full(1 << 20, comm.rank)
     arriving = nodes.irecv(x, 1) if nodes.rank == 0 else None
     if nodes.rank == 1:
         nodes.isend(x, 0).wait()
@@ -154,7 +156,8 @@ def test_a_wait_takes_a_message_whose_sender_waits_for_that(comm, monkeypatch):
 @pytest.mark.mpi(min_size=2)
 def test_a_wait_runs_signal_handlers_and_refuses_their_calls(comm, monkeypatch):
     """Rank 0 is signalled once it waits. The other ranks come only after its handler has run."""
-    nodes, refusals = across_nodes(comm, monkeypatch), []
+    nodes = across_nodes(comm, monkeypatch)
+    refusals = []
     nodes.allreduce(np.ones(3))
 
     def handler(number, frame):
@@ -216,7 +219,8 @@ def test_waiting_on_the_node_for_a_transfer_is_no_lateness(monkeypatch):
 
     def program(comm):
         x = comm.allreduce(np.ones(1 << 16, np.float32))
-        before, in_openings = comm.waited_s, comm.runner.executor.waited_s
+        before = comm.waited_s
+        in_openings = comm.runner.executor.waited_s
         comm.allreduce(x)
         return comm.waited_s - before == pytest.approx(comm.runner.executor.waited_s - in_openings, abs=1e-9)
 

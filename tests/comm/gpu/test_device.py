@@ -52,7 +52,9 @@ def test_reductions_have_the_bytes_of_the_cpu(size, way):
     def program(comm):
         for name, n, op in calls:
             values = shares(size, n, name)[comm.rank]
-            expected, x, y = values.copy(), way(comm, values), way(comm, values)
+            expected = values.copy()
+            x = way(comm, values)
+            y = way(comm, values)
             comm.allreduce(expected, op)
             assert comm.allreduce(x, op) is x
             assert x.get().tobytes() == expected.tobytes()

@@ -49,10 +49,12 @@ def arrays_arrive_in_order(comm, xp):
 
 def memory_is_reused_in_stream_order(comm, xp):
     """Each rank has one array and a stream of its own; the hosts never wait for the values."""
-    other, copies = 1 - comm.rank, []
+    other = 1 - comm.rank
+    copies = []
     with xp.cuda.Stream(non_blocking=True):
         sources = [xp.asarray(values(5000, [comm.rank, i])) for i in range(8)]
-        x, y = xp.empty(5000, np.float32), xp.empty(5000, np.float32)
+        x = xp.empty(5000, np.float32)
+        y = xp.empty(5000, np.float32)
         for i, source in enumerate(sources):
             x[...] = source
             send, receive = (message.send_bare, message.receive_bare) if i % 2 else (type(comm).isend, type(comm).irecv)
@@ -111,7 +113,8 @@ def a_rank_sends_to_itself(comm, xp):
 def calls_of_repeated_messages(comm, xp):
     """Return the kinds of this rank's calls of CUDA in an exchange, after the same exchange has run before."""
     other = 1 - comm.rank
-    x, y = xp.asarray(values(9000, 0)), xp.empty(9000, np.float32)
+    x = xp.asarray(values(9000, 0))
+    y = xp.empty(9000, np.float32)
     for _ in range(2):
         xp.cuda.Device().synchronize()
         comm.barrier()
@@ -172,7 +175,8 @@ def between_processes():
     """Run on 2 ranks of a launcher. The argument "refuse" makes rank 1's driver refuse IPC handles."""
     import hpcai
 
-    comm, xp = hpcai.init(), device.library("cupy")
+    comm = hpcai.init()
+    xp = device.library("cupy")
     messages.PIECE_BYTES = PIECE_BYTES
 
     def refuse(*arguments):

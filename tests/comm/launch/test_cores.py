@@ -6,7 +6,8 @@ import pytest
 
 from hpcai.comm.launch import host
 
-V2, V1 = "0::/pod/app", "4:cpu,cpuacct:/docker/a\n3:cpuset:/docker/a\n0::/"
+V2 = "0::/pod/app"
+V1 = "4:cpu,cpuacct:/docker/a\n3:cpuset:/docker/a\n0::/"
 CASES = {  # /proc/self/cgroup, files below /sys/fs/cgroup, cores of the binding, ranks on the node, share
     "a quota": ("0::/", {"cpu.max": "800000 100000"}, 64, 4, 2),
     "no quota": (V2, {"pod/app/cpu.max": "max 100000"}, 64, 4, 16),

@@ -49,7 +49,8 @@ def test_one_process_of_pals_refuses_though_none_knows_the_size(per_node, speake
     [(range(8), False, [0, 4]), (range(8), True, [0]), ([1, 2, 3], False, [1]), ([3, 4, 5], False, [3, 4])],
 )
 def test_an_error_of_the_start_is_printed_by_rank_0_and_later_once_a_node(monkeypatch, tmp_path, failing, everywhere, printing):
-    naps, printed = {}, []
+    naps = {}
+    printed = []
     for rank in failing:
         monkeypatch.setenv("TMPDIR", str(tmp_path / f"node{rank // 4}"))
         (tmp_path / f"node{rank // 4}").mkdir(0o700, exist_ok=True)

@@ -17,7 +17,8 @@ def two_sockets(tmp_path, monkeypatch):
     """16 cores with 2 threads each; 4 cores share a cache, 8 a NUMA node; a third NUMA node has only memory."""
     files = {"node/node0/cpulist": "0-7,16-23", "node/node1/cpulist": "8-15,24-31", "node/node2/cpulist": ""}
     for cpu in range(32):
-        core, first = cpu % 16, cpu % 16 // 4 * 4
+        core = cpu % 16
+        first = cpu % 16 // 4 * 4
         files |= {f"cpu/cpu{cpu}/cache/index{i}/level": level for i, level in enumerate((1, 3, 2))}
         files |= {f"cpu/cpu{cpu}/cache/index{i}/shared_cpu_list": f"{core},{core + 16}" for i in (0, 2)}
         files[f"cpu/cpu{cpu}/cache/index1/shared_cpu_list"] = f"{first}-{first + 3},{first + 16}-{first + 19}"

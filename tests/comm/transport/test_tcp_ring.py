@@ -98,7 +98,8 @@ def test_bytes_may_be_cut_anywhere(rank):
 def test_a_receive_overwrites_bytes_only_after_they_were_sent(rank, link):
     """Its bytes are there at once, and the right neighbor takes its time. Without a copy the connection refers to the array."""
     x = np.random.default_rng(0).integers(1, 256, 1 << 20, np.uint8)
-    sent, got = x.tobytes(), bytearray()
+    sent = x.tobytes()
+    got = bytearray()
     rank.left.sendall(bytes(1000))
 
     def take():
@@ -130,7 +131,8 @@ def test_a_right_neighbor_that_ends_is_an_error(rank, link, on_sigpipe):
     """Also in a program that SIGPIPE would kill; and the pipe is closed."""
     rank.right.close()
     x = np.ones(1 << 20, np.uint8)
-    open_files, previous = set(os.listdir("/proc/self/fd")), signal.signal(signal.SIGPIPE, on_sigpipe)
+    open_files = set(os.listdir("/proc/self/fd"))
+    previous = signal.signal(signal.SIGPIPE, on_sigpipe)
     try:
         assert rank.run(x, link, *[("send", 0, x.size)] * 60) == LINK_FAILED
     finally:
@@ -201,7 +203,8 @@ def fallen_back(comm, connections):
 
 
 def test_no_rank_has_connections_if_one_may_not_listen(monkeypatch):
-    inner, listens = keyed.listener, iter([True, False, True])
+    inner = keyed.listener
+    listens = iter([True, False, True])
     monkeypatch.setattr(keyed, "listener", lambda backlog: inner(backlog) if next(listens) else None)
     connected("abc", fallen_back)
 
@@ -214,7 +217,8 @@ def test_an_interface_that_does_not_exist_is_named(monkeypatch, capfd):
 
 
 def test_only_allowed_addresses_are_offered_and_own_ones_are_not_dialed(monkeypatch):
-    tried, networks = [], threading.local()
+    tried = []
+    networks = threading.local()
     monkeypatch.setattr(tcp_ring.interfaces, "allowed", lambda: {"ib0": "192.0.2.1", "docker0": "192.0.2.2"})
     monkeypatch.setattr(tcp_ring.host, "ipv4_addresses", lambda: ["192.0.2.2"])
     monkeypatch.setattr(tcp_ring.host, "network_id", lambda: networks.__dict__.setdefault("id", os.urandom(8).hex()))
@@ -257,7 +261,8 @@ def test_a_crowd_of_strangers_holds_nobody_up_for_long(monkeypatch):
     """Each may be silent for a while; together they may take the time of the handshake, not more."""
     monkeypatch.setattr(tcp_ring, "HELLO_S", 0.1)
     monkeypatch.setattr(tcp_ring, "HANDSHAKE_S", 0.3)
-    served, inner = [], keyed.receive
+    served = []
+    inner = keyed.receive
     monkeypatch.setattr(keyed, "receive", lambda *limits: served.append(0) or inner(*limits))
     with contextlib.ExitStack() as opened:
         listener = opened.enter_context(keyed.listener(tcp_ring.BACKLOG))
@@ -269,7 +274,8 @@ def test_a_crowd_of_strangers_holds_nobody_up_for_long(monkeypatch):
 
 def test_unauthenticated_peers_do_not_disturb_the_handshake(monkeypatch):
     """They come before the neighbor, and get no answer."""
-    inner, strangers = tcp_ring._dial, []
+    inner = tcp_ring._dial
+    strangers = []
 
     def dial(endpoints, hello, opened):
         for greeting in (b"", b"GET / HTTP/1.1\r\n\r\n".ljust(32), bytes(32)):

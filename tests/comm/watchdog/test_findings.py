@@ -143,7 +143,8 @@ def test_the_report_begins_with_the_likely_causes_and_ends_with_advice(monkeypat
     monkeypatch.setattr(findings.socket, "gethostname", lambda: "node7")
     answers = {0: answered(doing(waited_s=1.0)), 1: answered(stacks=()), 2: RankAnswer(None), 3: answered(stacks=())}
     waiting = "waiting 1.0 s in allreduce of float64[3] (call 2) of ranks 0, 1 at program.py:9 main"
-    work, dead = "alive and at work (collectives called so far: 0)", "dead or unreachable: no connection to its process"
+    work = "alive and at work (collectives called so far: 0)"
+    dead = "dead or unreachable: no connection to its process"
     advice = "if only slow, wait longer than 2.5 s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
     assert findings.report(answers, iter([1, 2, 3]), 2.5) == [
         f"rank 2: {dead}",

@@ -26,7 +26,8 @@ comm.allreduce(np.ones(3))
 
 @pytest.mark.slow
 def test_one_frozen_host_of_8_is_named_and_no_other(prefix, tmp_path):  # noqa: F811
-    program, log = tmp_path / "program.py", tmp_path / "errors"
+    program = tmp_path / "program.py"
+    log = tmp_path / "errors"
     program.write_text(PROGRAM)
     size = HOSTS * PER_HOST
     with job(prefix, tmp_path, HOSTS, PER_HOST, program, tmp_path) as process:
@@ -37,7 +38,8 @@ def test_one_frozen_host_of_8_is_named_and_no_other(prefix, tmp_path):  # noqa: 
         assert process.wait(200) != 0
 
     text = log.read_text()
-    first, last = FROZEN * PER_HOST, (FROZEN + 1) * PER_HOST - 1
+    first = FROZEN * PER_HOST
+    last = (FROZEN + 1) * PER_HOST - 1
     frozen = f"ranks {first}{'-' if PER_HOST > 2 else ', '}{last}"
     headline, *lines = re.findall(r"^\[rank 0\] (.*)", text, re.MULTILINE)
     assert text.count("StallError") == 1, text

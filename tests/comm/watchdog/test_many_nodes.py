@@ -60,7 +60,8 @@ class StandInWatch(watch.Watch):
         return self.job.snapshot
 
     def _question(self, rank, limit_s, relayed=()):
-        job, process = self.job, self.processes[rank]
+        job = self.job
+        process = self.processes[rank]
         job.dialed[rank] += 1
         job.dialed_between_nodes += bool(relayed)
         if self.layout.node_of(rank) in job.dead:

@@ -13,10 +13,8 @@ from hpcai.comm import threads
 from hpcai.comm.watchdog import stacks
 
 PROGRAM = "/home/someone/program.py"
-COMMUNICATOR, TRANSPORT = (
-    os.path.join(stacks.COMM, "communicator.py"),
-    os.path.join(stacks.COMM, "transport", "mpi", "requests.py"),
-)
+COMMUNICATOR = os.path.join(stacks.COMM, "communicator.py")
+TRANSPORT = os.path.join(stacks.COMM, "transport", "mpi", "requests.py")
 
 
 def standing(*frames, **names):
@@ -71,7 +69,8 @@ def test_a_collective_is_named_as_its_program_called_it(kind):
 
 @pytest.mark.parametrize("kind, more", [("allreduce", ", now among ranks 1, 2 of them"), ("split", ""), ("split_by_node", "")])
 def test_a_nested_collective_reports_the_inner_communicator(kind, more):
-    outer, inner = comm(), comm([1, 2])
+    outer = comm()
+    inner = comm([1, 2])
     frame = standing(
         MAIN, (COMMUNICATOR, kind, outer), (MPI, "anything", None), (COMMUNICATOR, "allgather", inner), (MPI, "agree", None)
     )
@@ -99,7 +98,8 @@ def test_a_collectives_arguments_are_read_from_its_frame():
     ],
 )
 def test_a_message_is_reported_with_its_peer_and_its_communicator(activity, key, text, peer):
-    own_comm, other = comm([10, 11, 12]), comm()
+    own_comm = comm([10, 11, 12])
+    other = comm()
     frame = standing(MAIN, (MESSAGE, "wait", "a message"), (TRANSPORT, "wait", request(own_comm.transport, activity, key)))
     assert stacks.current(frame, [other, own_comm]) == stacks.ActiveCall(text, WHERE, own_comm, own_comm.transport, peer)
     assert stacks.current(frame, [other]) == stacks.ActiveCall(text, WHERE, None, own_comm.transport, peer)
@@ -179,7 +179,8 @@ def test_threads_in_collectives_come_first_then_the_main_one_and_the_watchs_own_
 
 
 def test_the_duration_of_a_wait_is_reported(running):
-    own_comm, now = comm(range(100)), time.monotonic()
+    own_comm = comm(range(100))
+    now = time.monotonic()
     own_comm.waiting_since = now - 5
     running(MainThread=standing(MAIN, (COMMUNICATOR, "allreduce", own_comm)))
     snapshot = stacks.snapshot([])["calls"][0]
@@ -200,7 +201,8 @@ def test_a_timed_out_call_is_reported_for_some_seconds(running, monkeypatch, ago
     assert list(stacks.timed_out) == [threading.get_ident()]
     assert 0 <= time.monotonic() - since < 60
     stacks.timed_out = {1: (time.monotonic() - ago_s, snapshot)}
-    idle, waits = standing(MAIN), standing(MAIN, (COMMUNICATOR, "allreduce", own_comm))
+    idle = standing(MAIN)
+    waits = standing(MAIN, (COMMUNICATOR, "allreduce", own_comm))
     for frame, expected in ((idle, []), (waits, ["allreduce (call 5)"])):
         running(MainThread=frame)
         calls = stacks.snapshot([])["calls"]
@@ -211,7 +213,8 @@ def test_a_timed_out_call_is_reported_for_some_seconds(running, monkeypatch, ago
 @pytest.mark.parametrize("times_out", [True, False])
 def test_a_rank_between_the_end_of_its_wait_and_its_timeout_is_not_taken_for_late(times_out, monkeypatch):
     alone = threads.alone()
-    entered, may_end = threading.Event(), threading.Event()
+    entered = threading.Event()
+    may_end = threading.Event()
     thread = threading.Thread(target=alone.on_root, args=(lambda: entered.set() or may_end.wait(),))
     call = stacks.ActiveCall("barrier", "program.py:1 main", alone, alone.transport)
     pauses = []

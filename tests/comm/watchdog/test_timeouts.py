@@ -58,7 +58,11 @@ class Watched:
     """A watch of 8 ranks of which those in `answers` say that, and the others that they wait in `comm`."""
 
     def __init__(self, rank, comm, answers=()):
-        self.rank, self.size, self.comm, self.answers, self.asked = rank, 8, comm, dict(answers), []
+        self.rank = rank
+        self.size = 8
+        self.comm = comm
+        self.answers = dict(answers)
+        self.asked = []
         self.processes = {rank: self.answers.get(rank, WORKS).process for rank in range(8)}
         self.layout = NodeLayout.of_sizes([8])
         self.job_ranks = ()
@@ -124,7 +128,8 @@ def test_the_warning_names_a_silent_rank_for_which_the_late_ranks_wait(monkeypat
 )
 def test_each_wait_warns_once_after_a_tenth_of_the_timeout(monkeypatch, timeout_s, limit_s, again_s):
     timeouts.set_timeout(timeout_s)
-    clock, warned = SimpleNamespace(s=1000.0), []
+    clock = SimpleNamespace(s=1000.0)
+    warned = []
 
     class Thread:
         def __init__(self, target, args, daemon, name):
@@ -134,7 +139,8 @@ def test_each_wait_warns_once_after_a_tenth_of_the_timeout(monkeypatch, timeout_
 
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: clock.s))
     monkeypatch.setattr(timeouts, "threading", SimpleNamespace(Thread=Thread))
-    comm, idle = member(2, waiting_since=1000.0 - limit_s), member(2, path=())
+    comm = member(2, waiting_since=1000.0 - limit_s)
+    idle = member(2, path=())
     warnings = timeouts._Warnings(SimpleNamespace(family=[idle, comm]))
     assert warnings.look() == again_s
     assert warned == []
@@ -152,7 +158,8 @@ def test_each_wait_warns_once_after_a_tenth_of_the_timeout(monkeypatch, timeout_
 
 
 def test_a_suspension_counts_as_one_second_of_waiting(monkeypatch):
-    clock, transport = SimpleNamespace(s=100.0), SimpleNamespace(waiting_since=0.0, waited_s=3.0)
+    clock = SimpleNamespace(s=100.0)
+    transport = SimpleNamespace(waiting_since=0.0, waited_s=3.0)
     monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: clock.s))
     seen = []
     with timeouts.TimedWait(transport, for_late=True) as wait:
@@ -214,7 +221,8 @@ def test_no_warning_without_a_late_rank(monkeypatch, capsys, why):
 
 
 def test_the_call_is_that_of_the_thread_that_waits_in_this_communicator(monkeypatch):
-    comm, other = member(0), member(2)
+    comm = member(0)
+    other = member(2)
     calls = [None, stacks.ActiveCall("x", "", other, other.transport), stacks.ActiveCall("y", "", comm, comm.transport)]
     monkeypatch.setattr(timeouts.sys, "_current_frames", lambda: dict(enumerate(range(3))))
     monkeypatch.setattr(timeouts.stacks, "current", lambda frame, family: calls[frame])

@@ -78,7 +78,8 @@ def test_a_caller_that_says_nothing_holds_nobody_up():
 
 
 def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
-    tell, questions = stacks.snapshot, []
+    tell = stacks.snapshot
+    questions = []
 
     def slowly(family):
         questions.append(1)
@@ -176,7 +177,8 @@ def test_only_processes_that_stay_stopped_are_killed(monkeypatch, capsys):
 
 @pytest.mark.parametrize("lasts_s, waited_s", [(0.0, 0.0), (0.5, 0.5), (100.0, 2.0)])
 def test_kill_frozen_waits_for_the_killed_processes(monkeypatch, lasts_s, waited_s):
-    clock, killed = SimpleNamespace(s=64.0), []
+    clock = SimpleNamespace(s=64.0)
+    killed = []
 
     def sleep(s):
         clock.s += s
@@ -197,7 +199,8 @@ def test_kill_frozen_waits_for_the_killed_processes(monkeypatch, lasts_s, waited
 
 def test_a_process_that_was_stopped_with_the_whole_job_is_not_killed(monkeypatch):
     """This process has seen another one stopped, and is stopped a moment later. It goes on before the other does."""
-    clock, place = SimpleNamespace(s=64.0, stopped_s=500.0), host.this_process(1)._replace(pid=4711)
+    clock = SimpleNamespace(s=64.0, stopped_s=500.0)
+    place = host.this_process(1)._replace(pid=4711)
 
     def sleep(s):
         clock.s += s + clock.stopped_s
@@ -229,7 +232,11 @@ def test_a_frozen_process_that_has_already_ended_is_no_error(monkeypatch):
 def serving(monkeypatch):
     """A watch whose thread's work is done here, by a clock and a listener of the test's own."""
     watcher = watch.Watch.__new__(watch.Watch)
-    watcher.clock, watcher.naps, watcher.limits, watcher.looks, watcher.answered = 64.0, [], [], [], []
+    watcher.clock = 64.0
+    watcher.naps = []
+    watcher.limits = []
+    watcher.looks = []
+    watcher.answered = []
 
     def wait(s):
         watcher.naps.append((watcher.clock, s))
@@ -257,7 +264,8 @@ def test_the_watchdog_checks_waits_even_without_a_socket(serving, fails, pause_s
             raise RuntimeError("a rank that is being taken down")
         return 2.0
 
-    serving.look, serving.listener = look, None
+    serving.look = look
+    serving.listener = None
     serving._serve()
     assert serving.looks == [64.0, 64.0 + pause_s, 64.0 + 2 * pause_s]
     assert serving.naps == [(at, pause_s) for at in serving.looks]
@@ -270,7 +278,8 @@ def test_between_checks_the_watchdog_answers_and_survives_errors(serving):
             raise action
         return action, "address"
 
-    good, bad = "good", "bad"
+    good = "good"
+    bad = "bad"
     came = iter(
         [(0.5, good), (0.25, OSError("no more descriptors")), (0.25, bad), (5.0, TimeoutError()), (2.0, good), (9.0, good)]
     )

@@ -7,14 +7,20 @@ import numpy as np
 
 from hpcai import coupling
 
-ROWS, COLUMNS = 6, 4
+ROWS = 6
+COLUMNS = 4
 TRUNCATE, TERMINATE, DIVERGE, GIVE_NAN, DIE, FREEZE, LEAVE, EXIT, NAN_REWARD = range(1, 10)
 
 solver = coupling.Solver()
-rank, size = solver.comm.rank, solver.comm.size
-first, last = ROWS * rank // size, ROWS * (rank + 1) // size
-u, f = np.zeros((last - first + 2, COLUMNS + 2))[1:-1, 1:-1], np.zeros((last - first, COLUMNS), np.float32, order="F")
-counts, order, status = np.array([0, solver.group]), np.zeros(1, np.int32), coupling.RUNNING
+rank = solver.comm.rank
+size = solver.comm.size
+first = ROWS * rank // size
+last = ROWS * (rank + 1) // size
+u = np.zeros((last - first + 2, COLUMNS + 2))[1:-1, 1:-1]
+f = np.zeros((last - first, COLUMNS), np.float32, order="F")
+counts = np.array([0, solver.group])
+order = np.zeros(1, np.int32)
+status = coupling.RUNNING
 solver.array("u", coupling.OBSERVATION, u, (ROWS, COLUMNS), (first, 0))
 solver.array("counts", coupling.OBSERVATION, counts)
 solver.array("f", coupling.ACTION, f, (ROWS, COLUMNS), (first, 0))

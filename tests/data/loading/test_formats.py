@@ -255,10 +255,12 @@ def test_broken_images_are_counted_over_all_ranks(tmp_path):
 
 def test_a_run_that_met_a_broken_block_resumes_with_skip_broken(tmp_path):
     pq.write_table(pa.table({"id": np.arange(100)}), path := tmp_path / "a.parquet", 10, write_page_checksum=True)
-    raw, chunk = bytearray(path.read_bytes()), pq.read_metadata(path).row_group(7).column(0)
+    raw = bytearray(path.read_bytes())
+    chunk = pq.read_metadata(path).row_group(7).column(0)
     raw[chunk.data_page_offset - 3] ^= 1
     path.write_bytes(raw)
-    loader, seen = files.alone(tmp_path, 4, seed=1, shuffle=20, cache=False), []
+    loader = files.alone(tmp_path, 4, seed=1, shuffle=20, cache=False)
+    seen = []
     with pytest.raises(DataError, match="a.parquet, samples 70 to 79 is broken"):
         seen.extend(i for batch in loader for i in batch["id"])
     assert seen

@@ -22,7 +22,8 @@ def test_any_history_gives_the_order_of_an_undisturbed_run(seed, tmp_path, monke
     files.divide_finely(monkeypatch)
     rng = np.random.default_rng(seed)
     lengths = [int(rng.integers(1, 60)), *rng.integers(0, 60, rng.integers(0, 5)).tolist()]
-    source, samples = files.parquet(tmp_path, lengths, int(rng.integers(3, 30))), sum(lengths)
+    source = files.parquet(tmp_path, lengths, int(rng.integers(3, 30)))
+    samples = sum(lengths)
     shuffle = [True, False, int(rng.integers(1, 80)), int(rng.integers(1, 80))][rng.integers(4)]
     undisturbed = files.alone(source, seed=seed, shuffle=shuffle)
     expected = [i for _ in range(EPOCHS) for batch in undisturbed for i in batch["id"].tolist()]
@@ -33,17 +34,20 @@ def test_any_history_gives_the_order_of_an_undisturbed_run(seed, tmp_path, monke
         if state:
             loader.from_state(json.loads(state))
         batches = (files.check(share) for _ in range(loader.epoch, EPOCHS) for share in loader)
-        kept, state = [*itertools.islice(batches, saved_after)], json.dumps(loader.state())
+        kept = [*itertools.islice(batches, saved_after)]
+        state = json.dumps(loader.state())
         list(itertools.islice(batches, lost))
         return kept, state
 
-    ledger, state = [], ""
+    ledger = []
+    state = ""
     while not state or json.loads(state)["epoch"] < EPOCHS:
         monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(rng.choice([1, 2, 3, 8])))
         plan = int(rng.integers(1, samples // 2 + 9)), bool(rng.integers(2)), int(rng.integers(0, 9)), int(rng.integers(3))
         by_rank, states = zip(*threads.run(int(rng.integers(1, 9)), life, state, *plan), strict=True)
         assert len(set(states)) == 1
-        ledger, state = ledger + [i for batch in files.merged(by_rank) for i in batch], states[0]
+        ledger = ledger + [i for batch in files.merged(by_rank) for i in batch]
+        state = states[0]
     assert ledger == expected
 
 

@@ -40,7 +40,8 @@ def test_shares_may_be_empty_and_keep_their_dtype(source):
 
 def test_drop_last_leaves_out_other_samples_each_epoch(source):
     loader = files.alone(source, 30, drop_last=True)
-    first, second = ids(loader), ids(loader)
+    first = ids(loader)
+    second = ids(loader)
     assert [*map(len, first)] == [30] * len(loader) == [30] * 3
     assert set(np.ravel(first)) != set(np.ravel(second))
 
@@ -54,7 +55,8 @@ def test_a_state_after_the_last_batch_ends_that_epoch_and_repeats_nothing(source
 
 
 def test_set_epoch_keeps_a_resumed_position(source):
-    loader, whole = files.alone(source, 10), ids(files.alone(source, 10))
+    loader = files.alone(source, 10)
+    whole = ids(files.alone(source, 10))
     next(iter(loader))
     loader.set_epoch(0)
     assert ids(loader) == whole[1:]
@@ -65,7 +67,9 @@ def test_set_epoch_keeps_a_resumed_position(source):
 @pytest.mark.parametrize("per_node", [1, 2, 4])
 @pytest.mark.parametrize("cache, reads", [(True, 1), (False, 3)])
 def test_the_ranks_together_read_each_block_once(tmp_path, monkeypatch, per_node, cache, reads):
-    source, read, blocks = files.parquet(tmp_path, [300] * 3, 2), SourceIndex.read, []
+    source = files.parquet(tmp_path, [300] * 3, 2)
+    read = SourceIndex.read
+    blocks = []
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     monkeypatch.setattr(SourceIndex, "read", lambda index, block: blocks.append((id(index), block)) or read(index, block))
 
@@ -97,7 +101,8 @@ def test_data_beyond_memory_streams(tmp_path):
     pq.write_table(pa.table({"id": np.arange(50_000)}), tmp_path / "a.parquet", row_group_size=200)
     small = files.alone(tmp_path, memory=100_000)
     assert (small.cached, small.window) == (False, 3125)
-    state, first = small.state(), ids(small)
+    state = small.state()
+    first = ids(small)
     assert len({i // 200 for i in first[0]}) == 16
     assert ids(files.alone(tmp_path).from_state(state)) == first  # a larger machine keeps the order
     assert threads.run(8, lambda comm: hpcai.data.loader(tmp_path, 8, comm, memory=100_000).cached) == [True] * 8
@@ -162,7 +167,8 @@ def test_a_failed_batch_is_tried_again_and_not_lost(source):
             raise RuntimeError("once")
         return {"id": sample["id"]}
 
-    loader, seen = files.alone(source, 10, transform=failing_once), []
+    loader = files.alone(source, 10, transform=failing_once)
+    seen = []
     with pytest.raises(RuntimeError, match="once"):
         seen.extend(batch["id"].tolist() for batch in loader)
     assert seen + ids(loader) == ids(files.alone(source, 10))

@@ -71,7 +71,8 @@ def test_a_shared_index_and_order_give_the_batches_of_one_rank(source, request, 
 def test_a_rank_gets_values_of_its_node_only_and_asks_one_rank_of_each_other_node(source, monkeypatch, shares_everything):
     gathered = set()
     peers = collections.defaultdict(set)
-    allgather, alltoall = Communicator.allgather_object, ranks.CommunicatorRanks.alltoall
+    allgather = Communicator.allgather_object
+    alltoall = ranks.CommunicatorRanks.alltoall
     monkeypatch.setattr(Communicator, "allgather_object", lambda comm, value: gathered.add(comm.size) or allgather(comm, value))
     monkeypatch.setattr(
         ranks.CommunicatorRanks, "alltoall", lambda self, parts: peers[self.rank].update(parts) or alltoall(self, parts)
@@ -121,7 +122,8 @@ def test_each_file_is_listed_and_scanned_once(tmp_path, monkeypatch):
     for number in range(20):
         np.save(tmp_path / f"x-{number:03d}.npy", np.arange(3) + 3 * number)
     calls = []
-    find, header = Storage.find, Npy.header
+    find = Storage.find
+    header = Npy.header
     monkeypatch.setattr(Storage, "find", lambda self, place: calls.append(place) or find(self, place))
     monkeypatch.setattr(Npy, "header", lambda self, file: calls.append(file.path) or header(self, file))
     shares = on_nodes(

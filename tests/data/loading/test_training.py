@@ -147,7 +147,8 @@ def test_own_functions_apply_to_test_samples_and_predictions_refuse_raw_bytes(fo
 
 
 def test_bytes_are_scaled_as_in_arrays_and_test_samples_are_not_augmented(tmp_path):
-    x, y = np.random.default_rng(0).integers(0, 256, (200, 4, 4), np.uint8), np.arange(200) % 2
+    x = np.random.default_rng(0).integers(0, 256, (200, 4, 4), np.uint8)
+    y = np.arange(200) % 2
     write(tmp_path / "a.parquet", x, y)
 
     def loaders(comm):

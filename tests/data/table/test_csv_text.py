@@ -32,7 +32,8 @@ def test_blocks_are_all_rows_and_get_smaller_towards_the_end_of_a_plain_file(pac
 def test_cells_are_those_of_pythons_reader_wherever_blocks_are_cut(seed, monkeypatch, tmp_path):
     rng = random.Random(seed)
     monkeypatch.setattr(csv_text, "BLOCK_BYTES", rng.choice([5, 40, 300]))
-    delimiter, end = rng.choice(",;\t|"), rng.choice(["\n", "\r\n", "\r"])
+    delimiter = rng.choice(",;\t|")
+    end = rng.choice(["\n", "\r\n", "\r"])
     pieces = ["1", "é", "x y", delimiter, '"', end, "€"]
     rows = [[str(i), *("".join(rng.choices(pieces, k=rng.randrange(4))) for _ in range(2))] for i in range(60)]
     text = io.StringIO(newline="")

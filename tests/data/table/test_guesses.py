@@ -53,7 +53,8 @@ def names(data):
 def feature(data, name):
     """A feature's numbers before scaling, in the order of the file."""
     position = names(data).index(name)
-    column, values = data.encoding["columns"][position], np.empty(ROWS)
+    column = data.encoding["columns"][position]
+    values = np.empty(ROWS)
     values[ORDER] = np.concatenate([data.x_train, data.x_test])[:, position].astype(float) * column["deviation"] + column["mean"]
     return values
 
@@ -287,7 +288,8 @@ AROUND = {
 def test_what_stands_around_a_table_changes_nothing(load, monkeypatch, name):
     if "total" in name:
         monkeypatch.setattr(csv_text, "BLOCK_BYTES", 1 << 20)  # sums are only compared in a table of one block
-    plain, data = load(BODY), load(AROUND[name])
+    plain = load(BODY)
+    data = load(AROUND[name])
     assert data.encoding == plain.encoding
     for array, expected in zip(data[1:5], plain[1:5], strict=True):
         np.testing.assert_array_equal(array, expected)

@@ -18,8 +18,11 @@ ROWS = 4000
 @pytest.fixture(scope="module")
 def clicks(tmp_path_factory):
     """A table whose label follows from who clicks (2,000 users) and where, and a little from an hour."""
-    path, rng = tmp_path_factory.mktemp("clicks") / "clicks.csv", np.random.default_rng(0)
-    user, place, hour = rng.integers(0, 2000, ROWS), rng.integers(0, 3, ROWS), rng.uniform(0, 24, ROWS)
+    path = tmp_path_factory.mktemp("clicks") / "clicks.csv"
+    rng = np.random.default_rng(0)
+    user = rng.integers(0, 2000, ROWS)
+    place = rng.integers(0, 3, ROWS)
+    hour = rng.uniform(0, 24, ROWS)
     likes = rng.normal(size=2000)[user] + np.array([2.0, 0.0, -2.0])[place] + 0.1 * (hour - 12) > 0
     lines = [f"u{u},{'abc'[p]},{h:.3f},{'yes' if y else 'no'}" for u, p, h, y in zip(user, place, hour, likes, strict=True)]
     path.write_text("user,place,hour,clicked\n" + "\n".join(lines) + "\n")

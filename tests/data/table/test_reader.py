@@ -94,7 +94,8 @@ def test_a_table_is_standardised_and_split_whatever_its_form(load, name):
     data = load(FORMS[name], "kind")
     cells = np.array([[float(cell) for cell in ordinary(i).split(",")] for i in range(ROWS)])
     train, test = expected_split()
-    mean, deviation = cells[train, :2].mean(0), cells[train, :2].std(0)
+    mean = cells[train, :2].mean(0)
+    deviation = cells[train, :2].std(0)
     np.testing.assert_allclose(data.x_train, (cells[train, :2] - mean) / deviation, rtol=1e-6, atol=1e-6)
     np.testing.assert_allclose(data.x_test, (cells[test, :2] - mean) / deviation, rtol=1e-6, atol=1e-6)
     np.testing.assert_array_equal(data.y_train, cells[train, 2])
@@ -392,7 +393,8 @@ def test_ages_are_regression_targets_unless_the_task_is_given(load):
 
 def test_categories_become_one_hot(load):
     train, test = expected_split()
-    rare, only = train[3], test[2]
+    rare = train[3]
+    only = test[2]
 
     def region(i):
         return {rare: "west", only: "north"}.get(i, ["south", "east"][i % 2])

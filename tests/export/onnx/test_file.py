@@ -65,11 +65,13 @@ def colours(folder, shape):
 )
 def test_models_of_rows_answer_as_here(tmp_path, model, shape, more):
     path, _ = trained(tmp_path, model, colours(tmp_path, shape), **more)
-    restored, rng = restore(path), np.random.default_rng(3)
+    restored = restore(path)
+    rng = np.random.default_rng(3)
     for run in runners(exported(path, tmp_path)):
         for rows in (1, 2, 9):
             x = rng.integers(0, 256, (rows, *shape), np.uint8)
-            actual, expected = run({"input": x}), scores(restored, x)
+            actual = run({"input": x})
+            expected = scores(restored, x)
             assert close(actual["logits"], expected)
             assert np.allclose(actual["probabilities"].sum(1), 1)
             assert (actual["probabilities"].argmax(1) == expected.argmax(1)).all()
@@ -78,7 +80,8 @@ def test_models_of_rows_answer_as_here(tmp_path, model, shape, more):
 @pytest.mark.parametrize("more", [{}, {"tied": True}, {"norm": "rms"}])
 def test_a_gpt_answers_as_here_for_any_length(tmp_path, more):
     path, _ = trained(tmp_path, "gpt", text(tmp_path), **GPT, **more)
-    restored, tokens = restore(path), np.random.default_rng(0).integers(0, 256, (3, GPT["context"]))
+    restored = restore(path)
+    tokens = np.random.default_rng(0).integers(0, 256, (3, GPT["context"]))
     expected = scores(restored, tokens).reshape(3, GPT["context"], 256)
     for run in runners(exported(path, tmp_path)):
         for rows, length in ((3, 8), (1, 8), (2, 1), (3, 5)):
@@ -87,10 +90,12 @@ def test_a_gpt_answers_as_here_for_any_length(tmp_path, more):
 
 def test_a_gpt_goes_on_token_by_token_from_keys_and_values(tmp_path):
     path, _ = trained(tmp_path, "gpt", text(tmp_path), **GPT)
-    restored, tokens = restore(path), np.random.default_rng(0).integers(0, 256, (3, GPT["context"]))
+    restored = restore(path)
+    tokens = np.random.default_rng(0).integers(0, 256, (3, GPT["context"]))
     expected = scores(restored, tokens).reshape(3, GPT["context"], 256)
     for run in runners(exported(path, tmp_path, "onnx-cached")):
-        past, at = gpt.empty_cache(weights.read(path), 3), 0
+        past = gpt.empty_cache(weights.read(path), 3)
+        at = 0
         for length in (4, 1, 1, 2):
             actual = run({"input_ids": tokens[:, at : at + length], **past})
             assert close(actual["logits"], expected[:, at : at + length])
@@ -121,7 +126,8 @@ def test_a_table_is_scaled_and_encoded_in_the_graph(tmp_path, label, impute):
         for rows in (1, 5):
             feeds = parity.example(restored.encoding, rows, rng)
             feeds["kind"][0] = "never seen"
-            actual, y = run(feeds), scores(restored, input_reader(restored.encoding)[0](feeds))
+            actual = run(feeds)
+            y = scores(restored, input_reader(restored.encoding)[0](feeds))
             if label == "price":
                 off = actual["quantity"] - predictions(restored, y.astype(np.float64))
                 assert np.abs(off).max() < 1e-4  # of a deviation of 10
@@ -172,7 +178,8 @@ def test_sparse_samples_are_features_and_their_values(tmp_path, model):
 
 def test_samples_of_numbers_and_names_of_classes(tmp_path):
     path, _ = trained(tmp_path, "softmax", points())
-    content, x = exported(path, tmp_path), np.random.default_rng(0).standard_normal((4, 2), np.float32)
+    content = exported(path, tmp_path)
+    x = np.random.default_rng(0).standard_normal((4, 2), np.float32)
     metadata = {entry.key: entry.value for entry in onnx.load_from_string(content).metadata_props}
     assert json.loads(metadata["labels"]) == ["ash", "elm", "oak"]
     assert metadata["digest"] == restore(path).digest
@@ -210,7 +217,9 @@ def test_levels_stay_levels_and_answer_as_here(tmp_path, form, model, more):
     small = smaller(path, tmp_path / "small", {"quantize": form}, data=data, group="32")
     folder = tmp_path / "levels"
     folder.mkdir()
-    content, restored, rng = exported(small.path, folder), restore(small.path), np.random.default_rng(1)
+    content = exported(small.path, folder)
+    restored = restore(small.path)
+    rng = np.random.default_rng(1)
     kinds = {entry.data_type for entry in onnx.load_from_string(content).graph.initializer}
     assert (onnx.TensorProto.INT8 if form == "int8" else onnx.TensorProto.INT4) in kinds
     assert len(content) < len(whole)

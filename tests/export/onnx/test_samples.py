@@ -10,7 +10,8 @@ from hpcai.export.onnx import graph, samples
 
 
 def test_a_column_that_was_constant_or_empty_in_training_counts_for_nothing():
-    names, scale = ("varied", "constant", "empty"), fit_scale(np.array([[1, 7, np.nan], [5, 7, np.nan]]))
+    names = ("varied", "constant", "empty")
+    scale = fit_scale(np.array([[1, 7, np.nan], [5, 7, np.nan]]))
     columns = [{"name": name, "kind": "number"} | scale.described(i) for i, name in enumerate(names)]
     builder = graph.Graph(names)
     builder.output("scaled", samples.read(builder, {"columns": columns, "impute": "mean"}), np.float32, "batch", 3)

@@ -26,7 +26,8 @@ def operation():
 
 
 def test_equal_shapes_are_checked_once(xp, operation, monkeypatch):
-    checked, check_array = [], signature._check_array
+    checked = []
+    check_array = signature._check_array
     monkeypatch.setattr(signature, "_check_array", lambda *args: checked.append(args) or check_array(*args))
     for key in range(5):
         assert operation(*(xp.empty(4, np.float32) for _ in range(3)), 2, key) == "ran"
@@ -34,7 +35,9 @@ def test_equal_shapes_are_checked_once(xp, operation, monkeypatch):
 
 
 def test_a_repeated_pass_skips_the_check_of_a_known_dtype_only_within_its_context(xp, operation):
-    x, short, wide = xp.empty(4, np.float32), xp.empty(2, np.float32), xp.empty(4, np.float64)
+    x = xp.empty(4, np.float32)
+    short = xp.empty(2, np.float32)
+    wide = xp.empty(4, np.float64)
     operation(x, x, xp.empty(4, np.float32), 2, 0)
     with cached_checks.repeating(True):
         assert operation(x, x, short, 2, 0) == "ran"

@@ -46,7 +46,8 @@ HOST = {name for name in CASES if operation(name.split()[0]).__module__.split(".
 def called(name, xp):
     """The arrays after the call, and what it gave, in the host's memory; and the copies that it made."""
     arrays, scalars, _ = CASES[name]
-    call, passed = operation(name.split()[0]), devices.on(xp, {key: x.copy() for key, x in arrays.items()})
+    call = operation(name.split()[0])
+    passed = devices.on(xp, {key: x.copy() for key, x in arrays.items()})
     names = [each for each in inspect.signature(call).parameters if each not in arrays]
     more = scalars if isinstance(scalars, dict) else dict(zip(names, scalars, strict=False))
     with np.errstate(all="ignore"), devices.copies() as copies_made:
@@ -55,7 +56,8 @@ def called(name, xp):
 
 
 def assert_equal(actual, expected, exact):
-    actual, expected = np.asarray(actual), np.asarray(expected)
+    actual = np.asarray(actual)
+    expected = np.asarray(expected)
     assert actual.shape == expected.shape
     if exact:
         np.testing.assert_array_equal(actual, expected)
@@ -83,7 +85,8 @@ def test_device_and_host_give_the_same_result(name):
 
 
 def test_invalid_arguments_are_refused_on_a_device_too():
-    xp, host = devices.library("cupy"), np.ones((3, 4), np.float32)
+    xp = devices.library("cupy")
+    host = np.ones((3, 4), np.float32)
     x = xp.asarray(host)
     relu = operation("relu_into")
     for out, words in (
@@ -103,7 +106,8 @@ def test_invalid_arguments_are_refused_on_a_device_too():
 
 def test_a_label_that_is_no_class_makes_the_loss_nan_without_waiting():
     xp = devices.library("cupy")
-    logits, labels = xp.ones((3, 4), np.float32), xp.asarray(np.array([0, 4, 1]))
+    logits = xp.ones((3, 4), np.float32)
+    labels = xp.asarray(np.array([0, 4, 1]))
     loss, _ = operation("softmax_cross_entropy_into")(xp.empty_like(logits), logits, labels, 1.0)
     assert np.isnan(float(loss))
 

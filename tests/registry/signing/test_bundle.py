@@ -21,7 +21,9 @@ def pair(folder, curve="SECP256R1", name="key"):
     from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
     private_key = ed25519.Ed25519PrivateKey.generate() if curve == "ed25519" else ec.generate_private_key(getattr(ec, curve)())
-    pem, private, public = serialization.Encoding.PEM, folder / f"{name}.pem", folder / f"{name}.pub"
+    pem = serialization.Encoding.PEM
+    private = folder / f"{name}.pem"
+    public = folder / f"{name}.pub"
     private.write_bytes(private_key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
     public.write_bytes(private_key.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo))
     return str(private), str(public)
@@ -72,7 +74,8 @@ def test_the_vectors_of_the_standard():
 
 @pytest.mark.skipif(not VECTORS.is_dir(), reason="the standard's schemas are not here")
 def test_bundles_fit_the_schemas_of_the_standard(tmp_path):
-    jsonschema, referencing = pytest.importorskip("jsonschema"), pytest.importorskip("referencing")
+    jsonschema = pytest.importorskip("jsonschema")
+    referencing = pytest.importorskip("referencing")
     schemas = {path.name.partition(".")[0]: json.loads(path.read_text()) for path in VECTORS.glob("*.schema.json")}
     known = referencing.Registry().with_resources(
         (schema["$id"], referencing.Resource.from_contents(schema)) for schema in schemas.values()

@@ -19,13 +19,24 @@ CUBLAS_FILL_MODE_LOWER, CUBLAS_FILL_MODE_UPPER = range(2)
 CUBLAS_POINTER_MODE_HOST, CUBLAS_POINTER_MODE_DEVICE = range(2)
 CUBLAS_DEFAULT_MATH, CUBLAS_TENSOR_OP_MATH, CUBLAS_PEDANTIC_MATH, CUBLAS_TF32_TENSOR_OP_MATH = range(4)
 CUBLAS_MATH_DISALLOW_REDUCED_PRECISION_REDUCTION = 16
-CUBLAS_GEMM_DEFAULT, CUBLAS_GEMM_DEFAULT_TENSOR_OP = -1, 99
-CUBLAS_COMPUTE_16F, CUBLAS_COMPUTE_16F_PEDANTIC = 64, 65
-CUBLAS_COMPUTE_32F, CUBLAS_COMPUTE_32F_PEDANTIC = 68, 69
-CUBLAS_COMPUTE_64F, CUBLAS_COMPUTE_64F_PEDANTIC = 70, 71
-CUBLAS_COMPUTE_32F_FAST_16F, CUBLAS_COMPUTE_32F_FAST_16BF, CUBLAS_COMPUTE_32F_FAST_TF32 = 74, 75, 77
+CUBLAS_GEMM_DEFAULT = -1
+CUBLAS_GEMM_DEFAULT_TENSOR_OP = 99
+CUBLAS_COMPUTE_16F = 64
+CUBLAS_COMPUTE_16F_PEDANTIC = 65
+CUBLAS_COMPUTE_32F = 68
+CUBLAS_COMPUTE_32F_PEDANTIC = 69
+CUBLAS_COMPUTE_64F = 70
+CUBLAS_COMPUTE_64F_PEDANTIC = 71
+CUBLAS_COMPUTE_32F_FAST_16F = 74
+CUBLAS_COMPUTE_32F_FAST_16BF = 75
+CUBLAS_COMPUTE_32F_FAST_TF32 = 77
 
-F32, F64, F16, C64, C128, BF16 = 0, 1, 2, 4, 5, 14
+F32 = 0
+F64 = 1
+F16 = 2
+C64 = 4
+C128 = 5
+BF16 = 14
 DTYPES = {F32: np.float32, F64: np.float64, F16: np.float16, C64: np.complex64, C128: np.complex128, BF16: ml_dtypes.bfloat16}
 """By their numbers in cudaDataType."""
 
@@ -40,7 +51,8 @@ SUPPORTED = {
 }
 """For each compute type, the pairs of the operands' type and the result's type."""
 
-INVALID_VALUE, NOT_SUPPORTED = 7, 15
+INVALID_VALUE = 7
+NOT_SUPPORTED = 15
 MAX_INT = (1 << 31) - 1
 
 _handles = itertools.count(0x5000, 16)
@@ -158,7 +170,8 @@ def _multiply(
 
     def work() -> None:
         with np.errstate(all="ignore"):
-            left, right = a.values(count, dtype, compute), b.values(count, dtype, compute)
+            left = a.values(count, dtype, compute)
+            right = b.values(count, dtype, compute)
             if rounds_parts:  # cuBLAS may split a sum, and keep its parts in the result's type
                 halves = slice(a.columns // 2), slice(a.columns // 2, None)
                 result = alpha * sum((left[..., k] @ right[:, k]).astype(DTYPES[c.type]).astype(dtype) for k in halves)

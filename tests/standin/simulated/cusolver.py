@@ -44,7 +44,8 @@ def dgetrf(handle: int, m: int, n: int, A: int, lda: int, work: int, devIpiv: in
     """Overwrite a square matrix with its LU factors, with partial pivoting. Pivots count from 1."""
 
     def factor() -> int:
-        a, pivots = _matrix(A, m, n, lda), array_at(devIpiv, np.int32, (n,))
+        a = _matrix(A, m, n, lda)
+        pivots = array_at(devIpiv, np.int32, (n,))
         for j in range(n):
             pivot = j + int(np.abs(a[j:, j]).argmax())
             pivots[j] = pivot + 1
@@ -62,7 +63,8 @@ def dgetrs(handle: int, trans: int, n: int, nrhs: int, A: int, lda: int, devIpiv
         raise NotImplementedError("the simulated cuSOLVER solves only with a matrix that is not transposed")
 
     def solve() -> int:
-        a, b = _matrix(A, n, n, lda), _matrix(B, n, nrhs, ldb)
+        a = _matrix(A, n, n, lda)
+        b = _matrix(B, n, nrhs, ldb)
         for j, pivot in enumerate(array_at(devIpiv, np.int32, (n,)) - 1):
             b[[j, pivot]] = b[[pivot, j]]
         for j in range(n):

@@ -67,7 +67,8 @@ def launchKernel(
     calls.note("kernel", name)
     if machine.DRY:
         return
-    grid, block = (grid_x, grid_y, grid_z), (block_x, block_y, block_z)
+    grid = (grid_x, grid_y, grid_z)
+    block = (block_x, block_y, block_z)
     _check_shape(name, grid, block)
     queue = machine.launch_queue(stream)
     if calls.dry:

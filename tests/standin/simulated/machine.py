@@ -111,7 +111,9 @@ class Queue:
     """The work of one stream. blocking: whether the default stream waits for it, and it for the default stream."""
 
     def __init__(self, device: int, blocking: bool = True, priority: int = 0):
-        self.device, self.blocking, self.priority = device, blocking, priority
+        self.device = device
+        self.blocking = blocking
+        self.priority = priority
         self.given = self.done = 0
         self.pieces: deque[_Piece] = deque()
         self.late_s: float | None = None

@@ -151,7 +151,8 @@ def allocate(size: int) -> int:
     """Return the address of new memory on the current device."""
     release_retired()
     follow_awareness()
-    device, limit = machine.device(), faults.asked("malloc")
+    device = machine.device()
+    limit = faults.asked("malloc")
     if (limit is not None and size >= int(limit or 0)) or used_bytes(device) + size > total_bytes():
         raise error(Status.OUT_OF_MEMORY)
     size = pages.rounded_up(size, ALIGNMENT)

@@ -43,7 +43,9 @@ class NcclCommunicator:
 
     def __init__(self, ndev: int, commId: bytes, rank: int):
         self._meeting = _meetings.setdefault(commId, _Meeting(ndev))
-        self._size, self._rank, self._calls = ndev, rank, 0
+        self._size = ndev
+        self._rank = rank
+        self._calls = 0
         self._meeting.devices[rank] = machine.device()
         self._meeting.all_here.wait()
         if len(set(self._meeting.devices.values())) < ndev:
@@ -52,7 +54,8 @@ class NcclCommunicator:
     def allReduce(self, sendbuf: int, recvbuf: int, count: int, datatype: int, op: int, stream: int) -> None:
         """Queue the reduction on a stream, which then waits for the other ranks' streams."""
         self._calls += 1
-        contributions, dtype = self._meeting.contributions[self._calls], TYPES[datatype]
+        contributions = self._meeting.contributions[self._calls]
+        dtype = TYPES[datatype]
 
         def contribute() -> None:
             contributions[self._rank] = array_at(sendbuf, dtype, (count,)).copy()

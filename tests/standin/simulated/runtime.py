@@ -354,7 +354,8 @@ def eventSynchronize(event: int) -> None:
 
 
 def eventElapsedTime(start: int, end: int) -> float:
-    first, last = _event(start), _event(end)
+    first = _event(start)
+    last = _event(end)
     if not all(event.is_timed and event.latest() is not None for event in (first, last)):
         raise error(Status.INVALID_HANDLE)
     if not all(event.latest().is_reached() for event in (first, last)):

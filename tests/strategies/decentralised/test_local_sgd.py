@@ -67,7 +67,10 @@ def test_replicas_split_by_tensor_and_pipeline_agree_too(tmp_path):
 
 def reference(start, gradient, ranks, steps, lr, every, cuts, delay, alpha, outer_lr, mu):
     """Streaming DiLoCo with inner SGD in one process. gradient(rank, params, step)."""
-    own, anchor, momentum, sent = [start.copy() for _ in range(ranks)], start.copy(), np.zeros_like(start), {}
+    own = [start.copy() for _ in range(ranks)]
+    anchor = start.copy()
+    momentum = np.zeros_like(start)
+    sent = {}
     for step in range(steps):
         own = [p - lr * gradient(rank, p, step) for rank, p in enumerate(own)]
         for i, cut in enumerate(cuts):
@@ -85,7 +88,8 @@ def reference(start, gradient, ranks, steps, lr, every, cuts, delay, alpha, oute
 def of_softmax(dataset, where, params, step, rank, ranks):
     """The gradient of one replica's share of a batch of 30."""
     index = sharding.shard(sharding.global_batch(dataset.train_samples, 30, 0, step), rank, ranks)
-    x, shape = dataset.x_train[index].reshape(len(index), -1) * dataset.scale + dataset.shift, where.slots[0].shape
+    x = dataset.x_train[index].reshape(len(index), -1) * dataset.scale + dataset.shift
+    shape = where.slots[0].shape
     weight, bias = (params[slot.start : slot.stop].reshape(slot.shape) for slot in where.slots)
     scores = np.exp(x @ (weight if shape[0] == x.shape[1] else weight.T) + bias)
     error = scores / scores.sum(1, keepdims=True) - np.eye(10)[dataset.y_train[index]]
@@ -102,7 +106,10 @@ def of_softmax(dataset, where, params, step, rank, ranks):
 def test_streaming_matches_a_single_process_reference(tmp_path, every, count, delay, alpha):
     flags = ["--model", "softmax", "--dtype", "f64", "--optimizer", "sgd", "--batch", "30"]
     flags += ["--strategy", f"diloco:{every}", "--fragments", str(count), "--delay", str(delay), "--alpha", str(alpha)]
-    chosen, steps, lr, ranks = options(tmp_path, *flags), 40, 0.3, 3
+    chosen = options(tmp_path, *flags)
+    steps = 40
+    lr = 0.3
+    ranks = 3
 
     def program(comm):
         dataset = load(chosen, comm)

@@ -32,7 +32,9 @@ def test_the_weighted_sum_is_conserved_however_often_each_rank_sends(ranks):
     def program(comm):
         drawn = np.random.default_rng(comm.rank)
         params = drawn.normal(size=50)
-        before, passing, least = params.copy(), GossipChannel(comm, params), 1.0
+        before = params.copy()
+        passing = GossipChannel(comm, params)
+        least = 1.0
         for _ in range(2):  # a second meeting finds nothing left of the first
             passing.begin()
             for _ in range(drawn.integers(60)):
@@ -55,7 +57,8 @@ def test_the_weighted_sum_is_conserved_however_often_each_rank_sends(ranks):
 
 def slow_rank_0(monkeypatch, factor, parts):
     """Give each rank a made-up clock, on which a part takes 1 s, and on rank 0 `factor` s. parts: gets (rank, step, part) of each."""
-    inner, clocks = training.batch_of, Counter()
+    inner = training.batch_of
+    clocks = Counter()
 
     def batch_of(dataset, chosen, replica, at, rows):
         rank = replica.mesh.world.rank
@@ -75,7 +78,9 @@ def test_each_part_is_made_once_and_counts_alike_and_a_slow_rank_makes_fewer(tmp
         params += lr
 
     monkeypatch.setattr(build, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count))
-    computed, steps, ranks = [], 50, 4
+    computed = []
+    steps = 50
+    ranks = 4
     slow_rank_0(monkeypatch, 4, computed)
     flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy gossip:async".split()
     initial = threads.run(1, lambda comm: new_replica(options(tmp_path, *flags), load(options(tmp_path), comm), comm).params)[0]
@@ -130,7 +135,8 @@ def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
 
 def test_all_ranks_raise_one_replicas_error_and_can_start_again(tmp_path, monkeypatch):
     """No message of the first run may be left for the second."""
-    inner, counts = WholeGradients.filled, Counter()
+    inner = WholeGradients.filled
+    counts = Counter()
 
     def filled(gradients, layer):
         inner(gradients, layer)

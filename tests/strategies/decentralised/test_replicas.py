@@ -50,7 +50,8 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, strategy, mo
     train(3, options(tmp_path, *flags, "--steps", "17", run="cut"))
     assert any(not np.array_equal(params, own(tmp_path / "cut", "params")[0]) for params in own(tmp_path / "cut", "params"))
     went_on = train(3, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
-    resumed, expected = opened(tmp_path / "cut"), opened(tmp_path / "whole")
+    resumed = opened(tmp_path / "cut")
+    expected = opened(tmp_path / "whole")
     assert resumed.dtypes == expected.dtypes
     for name in expected.dtypes:
         assert resumed.whole(name, 0).tobytes() == expected.whole(name, 0).tobytes(), name

@@ -39,7 +39,9 @@ def test_a_single_worker_is_training_on_one_rank(tmp_path, way, ranks, servers, 
 def logs(monkeypatch):
     """For each server, its actions in order: (action, worker, step or rate)."""
     events = defaultdict(list)
-    take, answer, update = Server.take, Server.answer, Server._update
+    take = Server.take
+    answer = Server.answer
+    update = Server._update
 
     def taking(server, worker, request):
         events[server.cluster.comm.rank].append(("took", worker, request.step))
@@ -63,7 +65,10 @@ def checked(log, workers, steps, lr):
     """Assert that one server took each part once, and at the right rate. Return for how many steps it was ahead at most: the
     parameters that it gave for a step t lacked gradients of step t - that number.
     """
-    taken, since, ahead, expected_rate = Counter(), {}, 0, None
+    taken = Counter()
+    since = {}
+    ahead = 0
+    expected_rate = None
     for action, worker, value in log:
         if action == "answered" and value >= 0:
             since[worker] = 0
@@ -100,7 +105,9 @@ def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(tmp_p
         params += 1
 
     monkeypatch.setattr(build, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count))
-    seen, steps, workers = [], 30, 3
+    seen = []
+    steps = 30
+    workers = 3
     slowed(monkeypatch, 0.03, seen)
     flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy ps:{mode} --servers 2".split()
     chosen = options(tmp_path, *flags)
@@ -130,7 +137,8 @@ def test_asynchronous_servers_learn_and_resume(tmp_path, more):
 @pytest.mark.parametrize("more", ["--hidden 16", "--model softmax --servers 2"])
 def test_workers_may_have_rounded_parameters_but_servers_keep_all_bits(tmp_path, monkeypatch, more):
     monkeypatch.setenv("HPCAI_NODE", "0")
-    seen, flags = [], ["--steps", "40", "--lr", "0.01", *more.split(), "--strategy", "ps:async"]
+    seen = []
+    flags = ["--steps", "40", "--lr", "0.01", *more.split(), "--strategy", "ps:async"]
     slowed(monkeypatch, 0, seen)
     train(3, options(tmp_path, *flags, "--pulls", "bf16", run="rounded"))
     assert all((params.view(np.uint32) & 0xFFFF == 0).all() for _, params in seen)
@@ -145,7 +153,8 @@ def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
 
 
 def not_finite(monkeypatch):
-    inner, counts = WholeGradients.filled, Counter()
+    inner = WholeGradients.filled
+    counts = Counter()
 
     def filled(gradients, layer):
         inner(gradients, layer)

@@ -9,7 +9,9 @@ import pytest
 from hpcai.parallel.zero import Piece
 from hpcai.strategies.parameter_server.ledger import BatchPart, Ledger, PartMetrics, merge_ledgers
 
-SIZE, STEPS, PARTS = 60, 3, 4
+SIZE = 60
+STEPS = 3
+PARTS = 4
 
 
 def cut(rng, servers):
@@ -22,8 +24,10 @@ def cut(rng, servers):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_failures_neither_lose_nor_repeat_a_gradient(seed):
-    rng, counts = random.Random(seed), np.zeros((STEPS, PARTS, SIZE), int)
-    ledger, figures = Ledger(5, STEPS, PARTS), {}
+    rng = random.Random(seed)
+    counts = np.zeros((STEPS, PARTS, SIZE), int)
+    ledger = Ledger(5, STEPS, PARTS)
+    figures = {}
     for last in (False, False, False, True):
         pieces = cut(rng, rng.choice([1, 2, 3]))
         applied = {server: {} for server in pieces}

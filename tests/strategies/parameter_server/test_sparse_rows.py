@@ -24,7 +24,10 @@ def test_a_single_worker_is_training_on_one_rank(tmp_path, way, clicks, ranks, m
 
 def test_a_push_has_no_more_bytes_than_its_features_and_their_rows(tmp_path, clicks, monkeypatch):
     """Requests count too. With 300 features a worker would send 2,700 numbers otherwise."""
-    start_send, tell, pull, counted = sparse_rows.start_send, RowWorker._send, RowWorker.pull, {"bytes": 0, "least": 0}
+    start_send = sparse_rows.start_send
+    tell = RowWorker._send
+    pull = RowWorker.pull
+    counted = {"bytes": 0, "least": 0}
 
     def counting(comm, x, to):
         counted["bytes"] += x.nbytes * (comm.rank < 2)

@@ -77,7 +77,8 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
     train(4, options(tmp_path, *flags, "--steps", "30", run="whole"))
     train(4, options(tmp_path, *flags, "--steps", "17", run="cut"))
     train(4, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
-    resumed, expected = opened(tmp_path / "cut"), opened(tmp_path / "whole")
+    resumed = opened(tmp_path / "cut")
+    expected = opened(tmp_path / "whole")
     assert resumed.dtypes == expected.dtypes
     assert (expected.copies("memory", 0) > 1) == (compress in CODECS[:3])
     for name in expected.dtypes:

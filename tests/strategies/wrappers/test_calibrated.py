@@ -29,7 +29,8 @@ def steps(chosen, batches):
 
     def program(comm):
         dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
-        replica, grain = new_replica(chosen, dataset, comm), 8
+        replica = new_replica(chosen, dataset, comm)
+        grain = 8
         for step, x in enumerate(batches):
             cuts = [grain * (len(x) // grain * rank // comm.size) for rank in range(comm.size + 1)]
             share = slice(*cuts[comm.rank : comm.rank + 2])
@@ -48,7 +49,8 @@ def test_ranges_are_the_same_bits_on_all_ranks(tmp_path, flags):
         assert all(ranges == by_rank[0] for ranges in by_rank)
         assert by_rank[0]["linear1.weight"] == every[0][0]["linear1.weight"]
     assert "reproducible" not in flags or every[0][0] == every[1][0] == every[2][0]
-    below, above = -batches[0].min(), batches[0].max()
+    below = -batches[0].min()
+    above = batches[0].max()
     for x in batches[1:]:
         below, above = (old + np.float32(0.1) * (new - old) for old, new in ((below, -x.min()), (above, x.max())))
     assert every[0][0]["linear1.weight"] == [below, above]

@@ -25,7 +25,8 @@ def text(tmp_path):
 
 
 def assert_alike(tmp_path, run, other="one"):
-    expected, actual = final(tmp_path, other), final(tmp_path, run)
+    expected = final(tmp_path, other)
+    actual = final(tmp_path, run)
     assert actual.keys() == expected.keys() or "local" in run
     for name, array in expected.items():
         if name in actual:
@@ -34,7 +35,8 @@ def assert_alike(tmp_path, run, other="one"):
 
 @pytest.mark.slow
 def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_once(tmp_path, text, monkeypatch):
-    calls, plain = [], orthogonal.orthogonalised
+    calls = []
+    plain = orthogonal.orthogonalised
     monkeypatch.setattr(orthogonal, "orthogonalised", lambda x: calls.append(x.shape) or plain(x))
     train(1, options(tmp_path, *text, run="one"))
     alone = sorted(calls)

@@ -173,7 +173,8 @@ def test_masked_training_is_that_of_pytorch(tmp_path):
     from torch.nn.utils import prune
 
     x = np.random.default_rng(0).standard_normal((40, 6)).astype(np.float32)
-    data, common = (x, np.arange(40) % 3, x[:5], np.arange(5) % 3), {"hidden": (8,), "batch": 40, "dtype": "f64"}
+    data = (x, np.arange(40) % 3, x[:5], np.arange(5) % 3)
+    common = {"hidden": (8,), "batch": 40, "dtype": "f64"}
     fit("mlp", data, steps=8, prune=0.5, run_dir=tmp_path / "first", **common)
     begin = final(tmp_path, "first")
     further = {"optimizer": "adam", "lr": 0.01, "weight_decay": 0.1, "clip_norm": 0.02, "prune": "keep"}
@@ -202,14 +203,16 @@ def test_weights_that_gradients_drove_towards_0_go_first(tmp_path):
     """PyTorch's gradients, and the sums of -g w of all steps before."""
     torch = pytest.importorskip("torch")
     x = np.random.default_rng(0).standard_normal((40, 6)).astype(np.float32)
-    data, common = (x, np.arange(40) % 3, x[:5], np.arange(5) % 3), {"hidden": (8,), "batch": 40, "dtype": "f64", "lr": 0.1}
+    data = (x, np.arange(40) % 3, x[:5], np.arange(5) % 3)
+    common = {"hidden": (8,), "batch": 40, "dtype": "f64", "lr": 0.1}
     begin = fit("mlp", data, steps=1, run_dir=tmp_path / "first", **common).parameters
     further = {"prune": 0.6, "prune_importance": "movement", "prune_begin": 5, "prune_end": 5, "prune_every": 9}
     fit("mlp", data, steps=8, weights=tmp_path / "first", run_dir=tmp_path / "run", optimizer="momentum", **common, **further)
 
     params = {name: torch.tensor(array, requires_grad=True) for name, array in begin.items()}
     weights = [params["linear1.weight"], params["linear2.weight"]]
-    scores, masks = [torch.zeros_like(tensor) for tensor in weights], [torch.ones_like(tensor) for tensor in weights]
+    scores = [torch.zeros_like(tensor) for tensor in weights]
+    masks = [torch.ones_like(tensor) for tensor in weights]
     optimizer = torch.optim.SGD(params.values(), lr=0.1, momentum=0.9)
     for step in range(8):
         first, second = (tensor * mask for tensor, mask in zip(weights, masks, strict=True))

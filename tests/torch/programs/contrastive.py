@@ -17,7 +17,8 @@ torch.manual_seed(7)
 class CLIP(nn.Module):
     def __init__(self):
         super().__init__()
-        self.visual, self.textual = nn.Linear(12, 8), nn.Linear(9, 8)
+        self.visual = nn.Linear(12, 8)
+        self.textual = nn.Linear(9, 8)
         self.logit_scale = nn.Parameter(torch.tensor(math.log(1 / 0.07)))
 
     def forward(self, image, text):
@@ -40,7 +41,8 @@ for _ in range(25):
     images, texts = (torch.randn(10, 3, generator=source) @ mixed).split([12, 9], dim=1)
     optimizer.zero_grad()
     image_features, text_features, logit_scale = model(images, texts)
-    all_image_features, all_text_features = hvd.allgather(image_features), hvd.allgather(text_features)
+    all_image_features = hvd.allgather(image_features)
+    all_text_features = hvd.allgather(text_features)
     logits = logit_scale * all_image_features @ all_text_features.t()
     labels = torch.arange(len(logits))
     loss = (F.cross_entropy(logits, labels) + F.cross_entropy(logits.t(), labels)) / 2

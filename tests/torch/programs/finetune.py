@@ -36,7 +36,8 @@ class Classifier(nn.Module):
 model = Classifier()
 for p in model.embeddings.parameters():
     p.requires_grad = False
-train_set, dev_set = dataset(480, 1), dataset(61, 2)
+train_set = dataset(480, 1)
+dev_set = dataset(61, 2)
 train_sampler = DistributedSampler(train_set, num_replicas=hvd.size(), rank=hvd.rank())
 train_loader = DataLoader(train_set, batch_size=24 // hvd.size() or 1, sampler=train_sampler)
 optimizer = torch.optim.AdamW(filter(lambda p: p.requires_grad, model.parameters()), lr=0.01)

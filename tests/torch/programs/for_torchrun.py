@@ -34,7 +34,8 @@ def groups():
     seen = {}
     for backend in (None, "mpi", "cpu:gloo,cuda:nccl", "gloo"):
         dist.init_process_group(backend)
-        x, group = torch.ones(1), dist.new_group()
+        x = torch.ones(1)
+        group = dist.new_group()
         dist.all_reduce(x, group=group)
         assert x.item() == int(os.environ["WORLD_SIZE"])
         assert dist.get_backend() == dist.get_backend(group)
@@ -46,7 +47,8 @@ def groups():
 
 def train(workers):
     model = DistributedDataParallel(network())
-    optimizer, losses = torch.optim.SGD(model.parameters(), 0.3), []
+    optimizer = torch.optim.SGD(model.parameters(), 0.3)
+    losses = []
     for context in workers:
         sampler = torch.utils.data.DistributedSampler(Samples())
         for x, y in torch.utils.data.DataLoader(Samples(), 4, sampler=sampler, num_workers=1, multiprocessing_context=context):
@@ -64,7 +66,8 @@ def train(workers):
 def checkpoint(model, folder):
     """Load the sharded checkpoint of an earlier run, or else write one. Returns the sum of its first weights."""
     sharded = fully_shard(network(), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
-    state, exists = sharded.state_dict(), os.path.exists(folder)
+    state = sharded.state_dict()
+    exists = os.path.exists(folder)
     dist.barrier(device_ids=[int(os.environ["LOCAL_RANK"])])
     if exists:
         dcp.load(state, checkpoint_id=folder)

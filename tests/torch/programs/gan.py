@@ -14,8 +14,10 @@ def convert_sync_batchnorm(module):
         converted = hvd.SyncBatchNorm(module.num_features, module.eps, module.momentum, module.affine, module.track_running_stats)
         if module.affine:
             with torch.no_grad():
-                converted.weight, converted.bias = module.weight, module.bias
-        converted.running_mean, converted.running_var = module.running_mean, module.running_var
+                converted.weight = module.weight
+                converted.bias = module.bias
+        converted.running_mean = module.running_mean
+        converted.running_var = module.running_var
         converted.num_batches_tracked = module.num_batches_tracked
     for name, child in module.named_children():
         converted.add_module(name, convert_sync_batchnorm(child))
@@ -33,7 +35,8 @@ optimizerD = torch.optim.Adam(netD.parameters(), lr=0.01, betas=(0.5, 0.999))
 optimizerG = hvd.DistributedOptimizer(optimizerG, named_parameters=netG.named_parameters())
 optimizerD = hvd.DistributedOptimizer(optimizerD, named_parameters=netD.named_parameters(), backward_passes_per_step=2)
 
-criterion, source = nn.BCEWithLogitsLoss(), torch.Generator().manual_seed(50 + hvd.rank())
+criterion = nn.BCEWithLogitsLoss()
+source = torch.Generator().manual_seed(50 + hvd.rank())
 losses = []
 for _ in range(30):
     real = 3 + 0.3 * torch.randn(12, 2, generator=source)

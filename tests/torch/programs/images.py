@@ -10,12 +10,15 @@ from torch.nn import functional as F
 
 import hpcai.torch.horovod as hvd
 
-BATCH, STEPS = 8, 6
+BATCH = 8
+STEPS = 6
 
 
 class Metric:
     def __init__(self, name):
-        self.name, self.sum, self.n = name, torch.tensor(0.0), 0
+        self.name = name
+        self.sum = torch.tensor(0.0)
+        self.n = 0
 
     def update(self, value):
         self.sum += hvd.allreduce(value.detach().cpu(), name=self.name)

@@ -12,11 +12,13 @@ import hpcai.torch.horovod as hvd
 
 class KFAC:
     def __init__(self, model, damping=0.03, decay=0.9):
-        self.damping, self.decay = damping, decay
+        self.damping = damping
+        self.decay = decay
         self.modules = [m for m in model.modules() if isinstance(m, nn.Linear)]
         ranks = itertools.cycle(range(hvd.size()))
         self.rank_of = {m: next(ranks) for m in self.modules}
-        self.factors, self.inverses = {}, {}
+        self.factors = {}
+        self.inverses = {}
         for m in self.modules:
             self.factors[m] = [torch.eye(m.in_features + 1), torch.eye(m.out_features)]
             self.inverses[m] = [torch.zeros_like(x) for x in self.factors[m]]
@@ -58,7 +60,8 @@ optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_par
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 preconditioner = KFAC(model)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: 1.0 if epoch < 10 else 0.5)
-source, losses = torch.Generator().manual_seed(hvd.rank()), []
+source = torch.Generator().manual_seed(hvd.rank())
+losses = []
 for _ in range(20):
     x = torch.randn(32, 6, generator=source)
     optimizer.zero_grad()

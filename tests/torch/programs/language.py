@@ -12,7 +12,9 @@ import hpcai.torch.horovod as hvd
 
 hvd.init()
 torch.manual_seed(1234)
-VOCABULARY, LENGTH, CLIP = 12, 10, 0.5
+VOCABULARY = 12
+LENGTH = 10
+CLIP = 0.5
 
 
 class Model(nn.Module):
@@ -41,9 +43,12 @@ hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.004 * math.sqrt(hvd.size()))
 optimizer = hvd.DistributedOptimizer(optimizer, named_parameters=model.named_parameters())
 scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=1)
-best, best_state, losses = math.inf, None, []
+best = math.inf
+best_state = None
+losses = []
 for epoch in range(8):
-    words, hidden = text(100 * epoch + hvd.rank()), None
+    words = text(100 * epoch + hvd.rank())
+    hidden = None
     for i in range(0, 3 * LENGTH, LENGTH):
         optimizer.zero_grad()
         output, hidden = model(words[:, i : i + LENGTH], None if hidden is None else repackage_hidden(hidden))
@@ -59,7 +64,8 @@ for epoch in range(8):
     scheduler.step(val_loss)
     losses.append(val_loss)
     if hvd.rank() == 0 and val_loss < best:
-        best, best_state = val_loss, copy.deepcopy(model.state_dict())
+        best = val_loss
+        best_state = copy.deepcopy(model.state_dict())
 best, best_state = hvd.broadcast_object((best, best_state), root_rank=0, name="best")
 model.load_state_dict(best_state)
 if hvd.rank() == 0:

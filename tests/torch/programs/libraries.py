@@ -17,7 +17,9 @@ from accelerate.state import AcceleratorState
 if "import" in sys.argv:
     import hpcai.torch  # noqa: F401
 
-FOLDER, STEPS, RANKS = Path(sys.argv[1]), int(sys.argv[2]), int(os.environ["WORLD_SIZE"])
+FOLDER = Path(sys.argv[1])
+STEPS = int(sys.argv[2])
+RANKS = int(os.environ["WORLD_SIZE"])
 BATCH = 12 // RANKS
 INPUTS = torch.randn(48, 8, generator=torch.Generator().manual_seed(0))
 SAMPLES = [{"x": x, "labels": x[:3].argmax()} for x in INPUTS]
@@ -44,7 +46,10 @@ class Classifier(lightning.LightningModule):
 
 
 def with_accelerate():
-    accelerator, model, saved, losses = Accelerator(), Classifier(), FOLDER / "accelerate", []
+    accelerator = Accelerator()
+    model = Classifier()
+    saved = FOLDER / "accelerate"
+    losses = []
     loaders = [torch.utils.data.DataLoader(samples, BATCH) for samples in (SAMPLES, SAMPLES[:17])]
     model, optimizer, loader, uneven = accelerator.prepare(model, model.configure_optimizers(), *loaders)
     with accelerator.main_process_first():
@@ -78,7 +83,8 @@ def with_trainer():
 
 
 def with_lightning():
-    model, saved = Classifier(), FOLDER / "lightning.ckpt"
+    model = Classifier()
+    saved = FOLDER / "lightning.ckpt"
     devices = {"devices": RANKS} if "import" in sys.argv else {}  # the command makes it the default
     trainer = lightning.Trainer(**devices, max_epochs=STEPS // 4, logger=False, enable_checkpointing=False)
     trainer.fit(model, torch.utils.data.DataLoader(SAMPLES, BATCH), ckpt_path=saved if saved.exists() else None)

@@ -12,7 +12,8 @@ from hpcai.torch.horovod.mpi_ops import Sum, allreduce_async_, synchronize
 hvd.init()
 torch.manual_seed(hvd.rank())
 rng = np.random.default_rng(hvd.rank())
-HOME, LONGEST = 4, 12
+HOME = 4
+LONGEST = 12
 
 model = torch.nn.Sequential(torch.nn.Linear(1, 16), torch.nn.Tanh(), torch.nn.Linear(16, 2))
 for p in model.parameters():
@@ -22,7 +23,8 @@ optimizer = torch.optim.Adam(model.parameters(), lr=0.03)
 
 def episode(policy):
     """Walk home, which a step to the right brings nearer. Returns the log-probabilities of the steps."""
-    place, log_probs = int(rng.integers(-2, 3)), []
+    place = int(rng.integers(-2, 3))
+    log_probs = []
     while place < HOME and len(log_probs) < LONGEST:
         action = int(rng.random() < policy.probs[place, 1].item())
         log_probs.append(policy.logits[place, action])
@@ -45,7 +47,8 @@ for _ in range(25):
     episodes = [episode(policy) for _ in range(5)]
     returns = torch.tensor([-float(len(one)) for one in episodes])
     everyone = hvd.allgather(returns, name="returns")
-    mean, std = everyone.mean(), everyone.std()
+    mean = everyone.mean()
+    std = everyone.std()
     optimizer.zero_grad()
     loss = -sum(one.sum() * (r - mean) / (std + 1e-6) for one, r in zip(episodes, returns, strict=True)) / len(episodes)
     loss.backward()

@@ -7,7 +7,9 @@ import hpcai.torch.horovod as hvd
 
 hvd.init()
 torch.manual_seed(10 + hvd.rank())
-BATCH, WORDS, WIDTH = 24, 40, 4
+BATCH = 24
+WORDS = 40
+WIDTH = 4
 
 table = nn.Embedding(WORDS, WIDTH)  # this rank's feature
 dense = nn.Sequential(nn.Linear(WIDTH * hvd.size(), 16), nn.ReLU(), nn.Linear(16, 1))
@@ -34,5 +36,6 @@ for _ in range(25):
     losses.append(hvd.allreduce(loss.detach(), name="loss").item())
 if hvd.rank() == 0:
     print(f"loss {losses[0]:.3f} -> {losses[-1]:.3f}")
-tables, model = hvd.allgather(table.weight.detach(), name="tables"), dense
+tables = hvd.allgather(table.weight.detach(), name="tables")
+model = dense
 assert tables.shape == (WORDS * hvd.size(), WIDTH)

@@ -179,7 +179,10 @@ def main(root):
     seen["parent"] = [draw(), options, CALLS, spawning_settings.CALLS, str(torch.get_default_dtype()), os.getenv("OF_WORKER")]
 
     with context.Manager() as manager:
-        tensor, counter, table, results = torch.zeros(2), context.Value("i"), manager.dict(), context.Queue()
+        tensor = torch.zeros(2)
+        counter = context.Value("i")
+        table = manager.dict()
+        results = context.Queue()
         reader, writer = context.Pipe()
         mp.spawn(share, (tensor, counter, table, results, writer), nprocs=2)
         returned = [results.get_nowait() for _ in range(2)]

@@ -37,7 +37,8 @@ def by_hand(x, y, weights, steps, batch, clip=np.inf, lr=0.05):
         shares /= shares.sum(1, keepdims=True)
         shares[np.arange(len(index)), y[index]] -= 1
         shares *= (weights[y[index]] / weights[y[index]].sum())[:, None]
-        weight, bias = x[index].T @ shares, shares.sum(0)
+        weight = x[index].T @ shares
+        bias = shares.sum(0)
         norm = np.sqrt((weight**2).sum() + (bias**2).sum())
         params["weight"] -= lr * min(1, clip / norm) * weight
         params["bias"] -= lr * min(1, clip / norm) * bias
@@ -46,7 +47,8 @@ def by_hand(x, y, weights, steps, batch, clip=np.inf, lr=0.05):
 
 @pytest.mark.parametrize("clip", [0.0, 0.3])
 def test_the_mean_is_divided_by_the_weight_of_the_global_batch(tmp_path, clip):
-    data, weights = hpcai.data.from_arrays(*mine.points()), 10 * np.array(WEIGHTS)
+    data = hpcai.data.from_arrays(*mine.points())
+    weights = 10 * np.array(WEIGHTS)
     expected = by_hand(data.x_train.astype(np.float64), data.y_train, weights, steps=6, batch=50, clip=clip or np.inf)
     parameters = trained(tmp_path, class_weights=weights, clip_norm=clip).parameters
     for key, value in expected.items():
@@ -68,7 +70,8 @@ def test_the_mean_is_divided_by_the_weight_of_the_global_batch(tmp_path, clip):
 )
 def test_ranks_micro_batches_shards_and_stages_change_nothing(tmp_path, ranks, options):
     common = {"model": "mlp", "hidden": [8], "class_weights": WEIGHTS, "clip_norm": 0.3, "steps": 8}
-    single, several = trained(tmp_path, 1, run="one", **common), trained(tmp_path, ranks, **common, **options)
+    single = trained(tmp_path, 1, run="one", **common)
+    several = trained(tmp_path, ranks, **common, **options)
     for key, value in single.parameters.items():
         np.testing.assert_allclose(several.parameters[key], value, rtol=1e-10, atol=1e-13)
     assert [record["loss"] for record in several.history] == pytest.approx(
@@ -81,14 +84,16 @@ def test_ranks_micro_batches_shards_and_stages_change_nothing(tmp_path, ranks, o
 
 def test_reproducible_sums_stay_the_same_bit_for_bit(tmp_path):
     common = {"class_weights": [0.1, 0.7, 1 / 3], "compress": "reproducible", "dtype": "f32"}
-    single, three = trained(tmp_path, 1, run="one", **common), trained(tmp_path, 3, **common)
+    single = trained(tmp_path, 1, run="one", **common)
+    three = trained(tmp_path, 3, **common)
     for key, value in single.parameters.items():
         np.testing.assert_array_equal(three.parameters[key], value)
     assert single.history[-1]["loss"] == three.history[-1]["loss"]
 
 
 def test_equal_weights_of_any_size_change_nothing(tmp_path):
-    plain, weighed = trained(tmp_path, run="plain"), trained(tmp_path, class_weights=[7, 7, 7])
+    plain = trained(tmp_path, run="plain")
+    weighed = trained(tmp_path, class_weights=[7, 7, 7])
     for key, value in plain.parameters.items():
         np.testing.assert_allclose(weighed.parameters[key], value, rtol=1e-12, atol=1e-15)
     assert weighed.history[-1]["loss"] == pytest.approx(plain.history[-1]["loss"])
@@ -98,11 +103,13 @@ def test_equal_weights_of_any_size_change_nothing(tmp_path):
 def test_losses_and_gradients_are_those_of_torch():
     torch = pytest.importorskip("torch")
     rng = np.random.default_rng(0)
-    scores, target = rng.normal(size=(20, 3)), rng.integers(0, 3, 20)
+    scores = rng.normal(size=(20, 3))
+    target = rng.integers(0, 3, 20)
     logits = torch.tensor(scores, requires_grad=True)
     expected = torch.nn.CrossEntropyLoss(weight=torch.tensor(WEIGHTS, dtype=torch.float64))(logits, torch.tensor(target))
     expected.backward()
-    loss, dy = nn.softmax_cross_entropy(WEIGHTS), np.empty_like(scores)
+    loss = nn.softmax_cross_entropy(WEIGHTS)
+    dy = np.empty_like(scores)
     weight = loss.weights[target].sum()
     total, _ = loss.evaluate(dy, scores, target, 1 / weight)
     assert total / weight == pytest.approx(expected.item(), rel=1e-12)
@@ -160,10 +167,8 @@ def test_a_batch_of_weight_0_changes_no_parameter(tmp_path):
 
 
 def test_user_models_need_the_builtin_loss(tmp_path):
-    named, option = (
-        trained(tmp_path, class_weights=WEIGHTS, run="a"),
-        trained(tmp_path, model=mine.model, class_weights=WEIGHTS, run="b"),
-    )
+    named = trained(tmp_path, class_weights=WEIGHTS, run="a")
+    option = trained(tmp_path, model=mine.model, class_weights=WEIGHTS, run="b")
     own = trained(tmp_path, model=lambda data: nn.softmax(data.shape, data.outputs, nn.softmax_cross_entropy(WEIGHTS)), run="c")
     asks = trained(
         tmp_path,
@@ -235,7 +240,8 @@ def test_sample_objects_give_the_same_counts_as_arrays(tmp_path, monkeypatch):
     x, y = mine.points()
     y = np.where(np.arange(len(y)) < 40, y, 0)
     chosen = {"class_weights": "balanced", "steps": 1, "run_dir": str(tmp_path / "run")}
-    arrays, objects = (x, y, x, y), (mine.Rows(x, y), mine.Rows(x, y))
+    arrays = (x, y, x, y)
+    objects = (mine.Rows(x, y), mine.Rows(x, y))
     runs = [
         threads.run(2, lambda comm, source=source: hpcai.fit("softmax", source, comm, **chosen))[0]
         for source in (arrays, objects)

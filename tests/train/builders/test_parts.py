@@ -13,7 +13,8 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 
 def test_colour_images_train_alike_in_both_orders(tmp_path):
     rng = np.random.default_rng(0)
-    x, y = rng.integers(0, 256, (40, 8, 8, 3), np.uint8), np.arange(40) % 2
+    x = rng.integers(0, 256, (40, 8, 8, 3), np.uint8)
+    y = np.arange(40) % 2
     np.savez(tmp_path / "last.npz", x=x, y=y)
     np.savez(tmp_path / "first.npz", x=x.transpose(0, 3, 1, 2), y=y)
 

@@ -37,7 +37,8 @@ def off(first, other):
 def test_any_mesh_learns_the_same(tmp_path, teacher, flags):
     common = ("--teacher", teacher, "--steps", 5, "--dtype", "f64")
     ranks = int(str(flags[-1])[-1]) if "--mesh" in flags else 1
-    alone, split = train(tmp_path / "alone", *common), train(tmp_path / "split", *common, *flags, ranks=ranks)
+    alone = train(tmp_path / "alone", *common)
+    split = train(tmp_path / "split", *common, *flags, ranks=ranks)
     assert off(alone, split) < 1e-12
     assert off(alone, train(tmp_path / "labels", "--steps", 5, "--dtype", "f64")) > 1e-3
 

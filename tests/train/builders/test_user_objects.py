@@ -85,7 +85,8 @@ def test_a_user_optimizer_trains_like_a_builtin_one(tmp_path, optimizer, flags):
     train(1, options(tmp_path, *flags, run="one"))
     train(3, options(tmp_path, *flags, "--steps", "11", run="many"))
     train(2, options(tmp_path, *flags, "--resume", "auto", run="many"))
-    single, many = final(tmp_path, "one"), final(tmp_path, "many")
+    single = final(tmp_path, "one")
+    many = final(tmp_path, "many")
     assert single.keys() == many.keys()
     for name, array in single.items():
         np.testing.assert_allclose(many[name], array, rtol=1e-9, atol=1e-12)

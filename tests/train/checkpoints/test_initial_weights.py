@@ -44,7 +44,8 @@ def test_another_model_is_refused(tmp_path, hidden, words):
 @pytest.mark.parametrize("how", ["weights", "teacher"])
 def test_bytes_keep_the_scale_that_the_first_run_learnt(tmp_path, how):
     x = np.random.default_rng(0).integers(0, 256, (200, 4)).astype(np.uint8)
-    dark, label = x // 3, np.arange(200) % 2
+    dark = x // 3
+    label = np.arange(200) % 2
     for first, second in (x, dark), (dark, x):
         path = str(tmp_path / f"{first.max()}")
         scale = hpcai.fit("softmax", (first, label), steps=1, run_dir=path).data.scale

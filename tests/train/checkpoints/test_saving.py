@@ -100,8 +100,11 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_voted(tmp_path,
 @pytest.mark.parametrize("keep", [1, 2, 3])
 def test_a_checkpoint_is_dropped_only_where_another_is_durable(tmp_path, monkeypatch, keep):
     """Whatever of what was done since the last sync a crash takes back."""
-    place, durable, dropped = tmp_path / "run" / "checkpoints", set(), []
-    sync, move = local._sync_folder, local._move
+    place = tmp_path / "run" / "checkpoints"
+    durable = set()
+    dropped = []
+    sync = local._sync_folder
+    move = local._move
 
     def synced(path):
         sync(path)
@@ -123,7 +126,8 @@ def test_a_checkpoint_is_dropped_only_where_another_is_durable(tmp_path, monkeyp
 
 def test_files_are_synced_before_their_folder_gets_its_name(tmp_path, monkeypatch):
     """Of a checkpoint that is written, and of those that are set aside."""
-    place, synced = LocalStore(tmp_path), []
+    place = LocalStore(tmp_path)
+    synced = []
     monkeypatch.setattr(local, "_sync_folder", lambda path: synced.append((path.name, place.names())))
     name = naming.name_of(1)
     place.write(name, "shard", memoryview(b"x"))
@@ -158,7 +162,9 @@ def test_a_broken_newest_one_is_set_aside(tmp_path):
 
 
 def test_a_step_that_is_complete_is_not_written_again_after_a_recovery(tmp_path, monkeypatch):
-    chosen, url, written = options(tmp_path, "--hidden", "16"), f"memory://{tmp_path}/there", []
+    chosen = options(tmp_path, "--hidden", "16")
+    url = f"memory://{tmp_path}/there"
+    written = []
     real = RemoteStore.write
     monkeypatch.setattr(RemoteStore, "write", lambda self, name, *more: written.append(name) or real(self, name, *more))
 
@@ -228,9 +234,11 @@ def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
         replica = new_replica(chosen, load(chosen, comm), comm)
         saver = saving.Saver(comm, Slow(tmp_path / "there"), 2, replica.votes)
         saver.save(planned.replica_state(chosen, replica, Progress(5)), 5)
-        was, other = weakref.ref(saver), new_replica(chosen, load(chosen, comm), comm)
+        was = weakref.ref(saver)
+        other = new_replica(chosen, load(chosen, comm), comm)
         gone = weakref.ref(replica)
-        saver, replica = saver.for_new_group(comm), other
+        saver = saver.for_new_group(comm)
+        replica = other
         gc.collect()
         assert (was(), gone()) == (None, None)
         Slow.go.set()
@@ -276,7 +284,8 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(tmp_
 @pytest.mark.parametrize("vote, code", [(signals.LEAVE, signals.REQUEUE), (signals.INTERRUPT, signals.INTERRUPTED)])
 def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_path, vote, code, monkeypatch, capsys):
     failing(monkeypatch, 28, {4})
-    real, chosen = Run.process_votes, options(tmp_path, *SMALL, "--steps", "9")
+    real = Run.process_votes
+    chosen = options(tmp_path, *SMALL, "--steps", "9")
 
     def late(run):
         real(run)
@@ -297,7 +306,8 @@ def test_leaving_with_a_checkpoint_that_cannot_be_written_keeps_its_code(tmp_pat
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
 def test_a_signal_during_the_start_ends_the_run_after_a_step(tmp_path, monkeypatch, number):
-    real, before = loop.resolve.prepare, signal.getsignal(number)
+    real = loop.resolve.prepare
+    before = signal.getsignal(number)
 
     def prepare(*arguments):
         os.kill(os.getpid(), number)

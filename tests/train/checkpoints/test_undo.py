@@ -67,7 +67,8 @@ def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monke
 
 @pytest.mark.parametrize("layout", ["new folder", "linked checkpoints", "tensorboard", "first tensorboard", "private"])
 def test_any_folder_is_restored(tmp_path, monkeypatch, layout):
-    folder, options = tmp_path / "run", {}
+    folder = tmp_path / "run"
+    options = {}
     if layout == "private":
         pytest.importorskip("dp_accounting")
         options = {"private": NOISE}

@@ -19,7 +19,9 @@ from tests.train.elastic.runs import parameters, struck, ulfm
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import options, train
 
-RATE, EVERY, STEPS = 0.3, 8, 40
+RATE = 0.3
+EVERY = 8
+STEPS = 40
 SOFTMAX = f"--model softmax --optimizer sgd --lr {RATE} --batch 30 --steps {STEPS} --strategy diloco:{EVERY}"
 
 
@@ -32,7 +34,8 @@ def reference(chosen, lost, after):
         return dataset, replica.model.layout, replica.params.copy()
 
     dataset, where, anchor = threads.run(1, begun)[0]
-    own, momentum = [anchor] * 4, np.zeros_like(anchor)
+    own = [anchor] * 4
+    momentum = np.zeros_like(anchor)
     for step in range(STEPS):
         own = [p - RATE * of_softmax(dataset, where, p, step, rank, len(own)) for rank, p in enumerate(own)]
         if step + 1 == after:
@@ -97,7 +100,8 @@ def test_replicas_that_are_killed_at_random_cost_their_own_steps_alone():
 
 @ulfm
 def test_all_replicas_are_killed_and_go_on_bit_for_bit(tmp_path):
-    flags, killed = ("--strategy", "diloco:8"), tmp_path / "killed"
+    flags = ("--strategy", "diloco:8")
+    killed = tmp_path / "killed"
     struck(tmp_path, " ".join(f"{rank} backward 29" for rank in range(4)), *flags, run="killed")
     assert not (killed / "summary.json").exists()
     for run in ("killed", "undisturbed"):

@@ -24,7 +24,8 @@ from tests.train.test_loop import options, train
 def test_survivors_keep_their_gpus_and_replacements_take_free_ones(tmp_path, monkeypatch, survivors, joining, expected):
     cupy = device.library("cupy")
     monkeypatch.setattr(cupy.cuda.machine, "devices", 4)
-    current, chosen = survivors + joining, options(tmp_path, "--device", "cuda")
+    current = survivors + joining
+    chosen = options(tmp_path, "--device", "cuda")
 
     def program(comm):
         with cupy.cuda.Device(current[comm.rank]):

@@ -34,7 +34,8 @@ class Died(Exception):
 
 def train_and_lose(monkeypatch, ranks, victim, chosen, module, name, call):
     """Train; all ranks raise RankFailed at this call of `module.name`, counted from 1, and `victim` leaves. Return the summary."""
-    original, local = getattr(module, name), threading.local()
+    original = getattr(module, name)
+    local = threading.local()
 
     def failing(*arguments):
         local.calls = getattr(local, "calls", 0) + 1
@@ -77,7 +78,10 @@ def test_the_survivors_make_the_exchange_that_the_failure_prevented(tmp_path, mo
 @pytest.mark.parametrize("victim", [0, 2, 3])
 def test_gradients_that_servers_have_applied_are_not_computed_again(tmp_path, monkeypatch, victim):
     """Ranks 2 and 3 are the servers. The optimizer counts, so that the parameters tell how many gradients they have."""
-    applied, take, begin, part_counts = [], Server.take, Stale.begin, {}
+    applied = []
+    take = Server.take
+    begin = Stale.begin
+    part_counts = {}
 
     def count(params, grads, state, step, lr, scale):
         params[...] = np.rint(params + 1)  # the initial values are below 1/2

@@ -36,7 +36,8 @@ def test_the_warm_up_loads_all_that_a_replica_needs():
 
 
 def test_the_warm_up_is_skipped_if_memory_is_short(tmp_path, monkeypatch):
-    chosen, calls = options(tmp_path, "--elastic", "shrink"), []
+    chosen = options(tmp_path, "--elastic", "shrink")
+    calls = []
     dataset = planned.load_local(chosen)
     monkeypatch.setattr(spares, "new_replica", lambda *arguments: calls.append(arguments))
     for free, rehearsed in ((1 << 40, 1), (1 << 10, 1)):

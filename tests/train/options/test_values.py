@@ -250,7 +250,8 @@ BAD_FILES = {
 @pytest.mark.parametrize("case", BAD_FILES)
 def test_a_bad_file_of_options_is_one_line_at_once(tmp_path, case):
     text, words = BAD_FILES[case]
-    arguments, begin = written(tmp_path, text), time.process_time()
+    arguments = written(tmp_path, text)
+    begin = time.process_time()
     assert words in refused(arguments)
     assert time.process_time() - begin < 5
 
@@ -327,7 +328,8 @@ def test_misspelt_keys_and_variables_get_suggestions(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("old", RENAMED)
 def test_an_earlier_name_works_and_prints_the_new_name(old, capsys, tmp_path, monkeypatch):
-    new, flag = RENAMED[old], "--" + old.replace("_", "-")
+    new = RENAMED[old]
+    flag = "--" + old.replace("_", "-")
     value = {"spares": "0", "chunks": "1", "schedule": "cosine", "pipeline": "gpipe", "reduction": "sum", "algorithm": "ring"}
     value = value.get(old, "" if old in ("label", "ignore", "categorical", "sample", "trace") else "7")
     if not value:

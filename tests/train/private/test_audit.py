@@ -22,8 +22,11 @@ from tests.train.planned import new_replica
 pytest.importorskip("dp_accounting")
 beta = pytest.importorskip("scipy.stats").beta
 
-RANKS, DELTAS = 4, (1e-5, 0.1, 0.3, 0.5, 0.6)
-CANARIES, EPOCHS, STEPS = 512, 8, 4
+RANKS = 4
+DELTAS = (1e-5, 0.1, 0.3, 0.5, 0.6)
+CANARIES = 512
+EPOCHS = 8
+STEPS = 4
 CONFIDENCE = 1e-3
 """The probability that one interval is wrong."""
 
@@ -34,7 +37,8 @@ def gradients(ranks, x, mechanism, steps):
     values = {"private": "noise_multiplier=1,delta=1e-5", "model": "softmax", "optimizer": "sgd"}
 
     def observe(comm):
-        replica, seen = new_replica(parser.from_values(values), dataset, comm), []
+        replica = new_replica(parser.from_values(values), dataset, comm)
+        seen = []
         replica.params[:] = 0
         for number in range(steps):
             step.private_step(replica, dataset, mechanism, number, 0.0)

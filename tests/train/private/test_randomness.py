@@ -13,7 +13,8 @@ def test_each_subset_has_the_probability_of_independent_coins(seeded, n, rate):
     draws = 5000
     subsets = [int((1 << randomness.poisson_sample(n, rate)).sum()) for _ in range(draws)]
     sizes = np.array([subset.bit_count() for subset in range(1 << n)])
-    expected, seen = draws * rate**sizes * (1 - rate) ** (n - sizes), np.bincount(subsets, minlength=1 << n)
+    expected = draws * rate**sizes * (1 - rate) ** (n - sizes)
+    seen = np.bincount(subsets, minlength=1 << n)
     assert (np.abs(seen - expected) <= 4 * np.sqrt(expected) + 1).all()
 
 

@@ -26,7 +26,8 @@ pytest.importorskip("dp_accounting")
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-BUDGET, NOISE = "epsilon=1,delta=1e-5", "noise_multiplier=3,delta=1e-5"
+BUDGET = "epsilon=1,delta=1e-5"
+NOISE = "noise_multiplier=3,delta=1e-5"
 SMALL = {"model": "softmax", "batch": 360, "steps": 12}
 """Three epochs of the digits, each with a checkpoint."""
 
@@ -76,7 +77,8 @@ def test_a_private_run_learns_within_its_budget(tmp_path, seeded, capsys):
 
 
 def test_the_run_makes_the_steps_that_its_ledger_states(tmp_path, monkeypatch):
-    seen, mean = [], step.noisy_mean_into
+    seen = []
+    mean = step.noisy_mean_into
     monkeypatch.setattr(step, "noisy_mean_into", lambda *arguments: seen.append(arguments[2:]) or mean(*arguments))
     first, second = (fit(tmp_path / name, private=f"{NOISE},clip=0.25", seed=1) for name in "ab")
     assert {mechanism for _, mechanism in seen} == {(360 / 1438, 3.0, 0.25, 360)}
@@ -111,9 +113,11 @@ def test_nothing_but_the_clipped_gradients_depends_on_the_training_samples(tmp_p
         (x, y), (x_test, y_test), options = points(90, seed, scale), points(20, 0, 100.0), {}
         y[: 80 * (seed - 1)] = "no"
         if kind == "bytes":
-            x, x_test = (np.abs(x) % (100 * seed)).astype(np.uint8), (np.abs(x_test) % 50).astype(np.uint8)
+            x = (np.abs(x) % (100 * seed)).astype(np.uint8)
+            x_test = (np.abs(x_test) % 50).astype(np.uint8)
         if kind == "regression":
-            y, y_test = x[:, 1] + scale, x_test[:, 1]
+            y = x[:, 1] + scale
+            y_test = x_test[:, 1]
         np.savez(tmp_path / "data.npz", x=x, y=y, x_test=x_test, y_test=y_test)
         if kind == "text":
             (tmp_path / "data.txt").write_text(("secret one", "SECRET TWO")[seed - 1] * 90 + "public end" * 10)
@@ -220,7 +224,8 @@ def test_more_steps_need_more_budget(tmp_path):
 @pytest.mark.parametrize("private, steps, counted", [(NOISE, 12, 13), (BUDGET, 11, 12)])
 @pytest.mark.parametrize("victim", [0, 2])
 def test_a_repeated_step_counts_and_has_another_batch(tmp_path, monkeypatch, victim, private, steps, counted):
-    batches, mean = set(), step.noisy_mean_into
+    batches = set()
+    mean = step.noisy_mean_into
     monkeypatch.setattr(step, "noisy_mean_into", lambda *arguments: batches.add(arguments[2].tobytes()) or mean(*arguments))
     options = parser.from_values(SMALL | {"private": private, "run_dir": tmp_path, "elastic": "shrink"})
     summary = train_and_lose(monkeypatch, 3, victim, options, step, "Totals", 6)

@@ -70,8 +70,10 @@ def noisy_mean(ranks, options, dataset, batch, mechanism):
 @pytest.mark.parametrize("samples", [11, 1])
 @pytest.mark.parametrize("name", MESHES)
 def test_the_clipped_sum_is_numpy_s_on_any_mesh(name, samples):
-    ranks, (options, dataset) = MESHES[name][0], prepared(MESHES[name][1])
-    model, batch = planned.build_model(options, dataset), np.arange(samples) * 3
+    ranks = MESHES[name][0]
+    (options, dataset) = prepared(MESHES[name][1])
+    model = planned.build_model(options, dataset)
+    batch = np.arange(samples) * 3
     rows = one_by_one(model, models.initialise(model, 0, np.float64), *take(dataset, batch, np.empty((samples, 64))))
     limit = 0.99 * np.median(np.linalg.norm(rows, axis=1))
     got, _ = noisy_mean(ranks, options, dataset, batch, Mechanism(0.1, 0.0, limit, 24))
@@ -80,7 +82,8 @@ def test_the_clipped_sum_is_numpy_s_on_any_mesh(name, samples):
 
 @pytest.mark.parametrize("name", MESHES)
 def test_an_empty_batch_gives_each_element_its_noise_once(seeded, name):
-    ranks, (options, dataset) = MESHES[name][0], prepared(MESHES[name][1])
+    ranks = MESHES[name][0]
+    (options, dataset) = prepared(MESHES[name][1])
     got, slots = noisy_mean(ranks, options, dataset, np.zeros(0, np.int64), Mechanism(0.1, 3.0, 2.0, 24))
     noise = np.concatenate([got[slot.start : slot.stop] for slot in slots]) * 24 / 6
     assert len(np.unique(np.abs(noise))) == len(noise) == np.count_nonzero(got)

@@ -18,7 +18,8 @@ nn = torch.nn
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
-SAMPLES, CONTEXT = 6, 5
+SAMPLES = 6
+CONTEXT = 5
 
 
 class Calls(nn.Module):
@@ -131,7 +132,8 @@ def clipped_sum(model, x, target, limit):
 def test_the_clipped_sum_is_that_of_the_oracle(monkeypatch, name):
     monkeypatch.setattr("hpcai.torch.per_sample.MAX_BYTES", 500)
     net, x, target = problem(*(KNOWN_TO_OPACUS | OTHERS)[name])
-    rows, model = (by_opacus if name in KNOWN_TO_OPACUS else one_by_one)(net, x, target), wrapped(net, x)
+    rows = (by_opacus if name in KNOWN_TO_OPACUS else one_by_one)(net, x, target)
+    model = wrapped(net, x)
     per_sample.require(model, x[:1], target[:1])
     limit = np.median(np.linalg.norm(rows, axis=1))
     assert np.linalg.norm(clipped_sum(model, x, target, limit) - clipped(rows, limit)) < 1e-6 * np.linalg.norm(

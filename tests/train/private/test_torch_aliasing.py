@@ -11,7 +11,8 @@ torch = pytest.importorskip("torch")
 
 from tests.train.private.test_torch import Calls, clipped_sum, one_by_one, problem, wrapped  # noqa: E402
 
-nn, functional = torch.nn, torch.nn.functional
+nn = torch.nn
+functional = torch.nn.functional
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")]
 

@@ -32,7 +32,8 @@ def test_compression_is_reported_for_all_buckets_and_ranks(tmp_path, ranks):
 
 def test_text_is_reported_in_bytes_and_sampled_by_the_seed(tmp_path, capsys):
     """Tokens of two bytes have half as many bits a byte."""
-    rng, none = np.random.default_rng(0), np.zeros(0, np.int64)
+    rng = np.random.default_rng(0)
+    none = np.zeros(0, np.int64)
     text = rng.integers(97, 123, 900).astype(np.uint8)
     data = hpcai.data.Dataset("text", text[:800], none, text[800:], none, (8,), 256, context=8, bytes_a_token=2.0)
     options = {"layers": 1, "width": 8, "heads": 2, "context": 8, "steps": 3}

@@ -100,7 +100,8 @@ def test_the_table_has_each_number_in_its_place_and_unit(case):
 @pytest.fixture(scope="module")
 def ended(tmp_path_factory):
     """A run of two epochs on two ranks, what it said of each epoch, and what it printed."""
-    folder, epochs = tmp_path_factory.mktemp("run"), []
+    folder = tmp_path_factory.mktemp("run")
+    epochs = []
     options = {"batch": 400, "epochs": 2, "run_dir": str(folder), "after_epoch": epochs.append}
     run = hpcai.run_threads(2, lambda comm: hpcai.fit("softmax", "digits", comm, **options))[0]
     steps = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
@@ -109,7 +110,8 @@ def ended(tmp_path_factory):
 
 def test_the_summary_is_that_of_the_steps(ended):
     run, steps, epochs = ended
-    reported, (rows, tests) = run.summary, (1438, 359)
+    reported = run.summary
+    (rows, tests) = (1438, 359)
     sizes = [400, 400, 400, rows - 1200] * 2
     assert [record["step"] for record in steps] == [*range(1, 9)]
     assert [record["epoch"] for record in steps] == [1] * 4 + [2] * 4

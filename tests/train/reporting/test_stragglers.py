@@ -13,7 +13,9 @@ from hpcai.train.reporting import stragglers, summary
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-STEP_S, LATE_S, STEPS = 2.0, 0.5, 20
+STEP_S = 2.0
+LATE_S = 0.5
+STEPS = 20
 
 
 class Counted(threading.local):
@@ -25,7 +27,8 @@ class Counted(threading.local):
 @pytest.fixture
 def late(monkeypatch):
     """By a made-up clock each step takes STEP_S, of which the other ranks wait LATE_S for rank 1."""
-    inner, counted = step_functions.train_step, Counted()
+    inner = step_functions.train_step
+    counted = Counted()
     waited_s = property(lambda comm: counted.steps * LATE_S * (comm.rank != 1 and not comm.path))
     monkeypatch.setattr(Communicator, "waited_s", waited_s)
     monkeypatch.setattr(stragglers, "perf_counter", lambda: counted.steps * STEP_S)
@@ -60,7 +63,8 @@ class Comm:
     """A rank and what others say to `gather_object`; it has waited in the world and in one communicator split from it."""
 
     def __init__(self, *others):
-        self.others, self.size = others, 1 + len(others)
+        self.others = others
+        self.size = 1 + len(others)
         self.waited_s, self.family = 3.0, [self, type("Split", (), {"waited_s": 4.0})()]
 
     def gather_object(self, own_times):
@@ -87,7 +91,10 @@ def make_steps(comm, clock, *steps):
     return counting
 
 
-FIRST, SECOND, THIRD, FOURTH = (10.0, 6.0, 2.0), (2.0, 0.5, 0.25), (3.0, 0.0, 1.0), (1.0, 0.125, 0.0)
+FIRST = (10.0, 6.0, 2.0)
+SECOND = (2.0, 0.5, 0.25)
+THIRD = (3.0, 0.0, 1.0)
+FOURTH = (1.0, 0.125, 0.0)
 
 
 @pytest.mark.parametrize(

@@ -115,7 +115,8 @@ def test_layers_can_have_their_own_choice(tmp_path):
     train(2, options(tmp_path, *flags, "--steps", "30", run="whole"))
     train(2, options(tmp_path, *flags, "--steps", "17", run="cut"))
     train(2, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
-    whole, cut = final(tmp_path, "whole"), final(tmp_path, "cut")
+    whole = final(tmp_path, "whole")
+    cut = final(tmp_path, "cut")
     assert all(array.tobytes() == cut[name].tobytes() for name, array in whole.items())
     first = replica.model.layout.slots[0]
     assert not whole["memories"][:, first.start : first.stop].any()

@@ -79,7 +79,8 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, hosts, choic
     train(hosts, options(tmp_path, *flags, "--steps", "8", run="whole"))
     train(hosts, options(tmp_path, *flags, "--steps", "4", run="cut"))
     train(hosts, options(tmp_path, *flags, "--steps", "8", "--resume", "auto", run="cut"))
-    whole, cut = final(tmp_path, "whole"), final(tmp_path, "cut")
+    whole = final(tmp_path, "whole")
+    cut = final(tmp_path, "cut")
     assert "residual" in finding.newest(str(tmp_path / "cut")).dtypes
     assert whole["memories"].any()
     for name, array in whole.items():

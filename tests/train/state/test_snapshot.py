@@ -40,9 +40,11 @@ def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp
     chosen = options(tmp_path, "--hidden", "16", "--device", "cuda", *CHANGED[case].split())
 
     def program(comm):
-        replica, begin = new_replica(chosen, load(chosen, comm), comm), threading.Event()
+        replica = new_replica(chosen, load(chosen, comm), comm)
+        begin = threading.Event()
         saver = Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
-        x, y = xp.ones((8, 64), np.float32), xp.zeros(8, np.int64)
+        x = xp.ones((8, 64), np.float32)
+        y = xp.zeros(8, np.int64)
         train_step(replica, x, y, 16, 0, 0.1)
         saver.save(planned.replica_state(chosen, replica, Progress(1)), 1)
         assert saver.finish() == ""
@@ -70,7 +72,8 @@ def test_memory_that_cannot_be_pinned_works_too(xp, monkeypatch, fault):
     monkeypatch.setenv("STANDIN_FAULTS", fault)
 
     def program(comm):
-        snapshot, x = Snapshot(xp, comm.transport), xp.arange(1000)
+        snapshot = Snapshot(xp, comm.transport)
+        x = xp.arange(1000)
         for turn in range(2):
             x += 1
             buffer = local.buffer(x.nbytes)

@@ -17,7 +17,8 @@ CODECS = ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16", "dynamiq"
 
 def part_of_the_mean(replica):
     """Return this rank's residual in units of the mean gradient."""
-    flat, comm = np.zeros(replica.params.size), replica.mesh.dp
+    flat = np.zeros(replica.params.size)
+    comm = replica.mesh.dp
     for bucket, reducer in zip(replica.buckets, find_state(replica.state, CompressionState).reducers, strict=True):
         for part in reducer.parts:
             flat[bucket][part.where] = total_residual(ErrorFeedbackState(part.residual, part.state), comm) / comm.size

@@ -20,7 +20,9 @@ def kept(memory, count):
 
 
 def test_a_repeated_step_starts_from_its_original_state():
-    undo, memory, count = Undo(), np.arange(3.0), [7]
+    undo = Undo()
+    memory = np.arange(3.0)
+    count = [7]
     for step in (4, 5):
         undo.save(step, kept(memory, count))
         before = memory.copy()
@@ -33,7 +35,9 @@ def test_a_repeated_step_starts_from_its_original_state():
 
 
 def test_another_step_is_left_as_it_is():
-    undo, memory, count = Undo(), np.arange(3.0), [7]
+    undo = Undo()
+    memory = np.arange(3.0)
+    count = [7]
     undo.save(4, kept(memory, count))
     memory += 1
     undo.restore(5, kept(memory, count))
@@ -42,7 +46,9 @@ def test_another_step_is_left_as_it_is():
 
 
 def test_the_copies_are_used_again():
-    undo, memory, count = Undo(), np.arange(3.0), [7]
+    undo = Undo()
+    memory = np.arange(3.0)
+    count = [7]
     undo.save(1, kept(memory, count))
     first = undo._before[0][0]
     undo.save(2, kept(memory + 1, count))

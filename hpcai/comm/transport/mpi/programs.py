@@ -41,13 +41,15 @@ def visible(MPI: Any) -> list[Program] | None:
 
 def find(MPI: Any) -> list[Program]:
     """Return the job's programs. If they are not `visible`, wait until a rank that sees them, or else all ranks, have called."""
-    world, found = MPI.COMM_WORLD, visible(MPI)
+    world = MPI.COMM_WORLD
+    found = visible(MPI)
     if found is not None:
         if launch().local_size < world.size and launch().name.startswith("MPICH"):
             _publish_sizes(MPI, [len(program.ranks) for program in found])
         return found
     _publish(MPI, NUMBER_KEY.format(world.rank), str(world.Get_attr(MPI.APPNUM)))
-    numbers, pause_s = list[str](), FIRST_PAUSE_S
+    numbers = list[str]()
+    pause_s = FIRST_PAUSE_S
     while (sizes := _look_up(MPI, SIZES_KEY)) is None:
         while world.rank == 0 and len(numbers) < world.size and (number := _look_up(MPI, NUMBER_KEY.format(len(numbers)))):
             numbers.append(number)
@@ -76,7 +78,8 @@ def communicator_of(MPI: Any, program: Program) -> Any:
 
 def gather_names(comm: Any, name: str) -> list[str]:
     """Return the name that each rank gives. It is no pickle, since a job that encrypts unpickles only authenticated bytes."""
-    raw, lengths = name.encode(errors="surrogatepass"), array("i", [0] * comm.size)
+    raw = name.encode(errors="surrogatepass")
+    lengths = array("i", [0] * comm.size)
     comm.Allgather(array("i", [len(raw)]), lengths)
     gathered = bytearray(sum(lengths))
     comm.Allgatherv(raw, [gathered, list(lengths)])

@@ -43,7 +43,8 @@ def progress_in_background(pending: Pending) -> None:
 @functools.cache
 def _mover(MPI: Any) -> queue.SimpleQueue[Any]:
     """Start the thread that moves messages, until the program ends. Returns the queue of its requests."""
-    requests, ending = queue.SimpleQueue[Any](), threading.Event()
+    requests = queue.SimpleQueue[Any]()
+    ending = threading.Event()
 
     def body() -> None:
         while (request := requests.get()) is not None:
@@ -93,7 +94,11 @@ class MpiRequest:
     def __init__(
         self, request: Any, transport: RequestTransport, activity: str, key: tuple[Any, ...] | None = None, x: object = None
     ):
-        self.request, self.transport, self.activity, self.key, self.complete = request, transport, activity, key, False
+        self.request = request
+        self.transport = transport
+        self.activity = activity
+        self.key = key
+        self.complete = False
         self._x = x
 
     def __del__(self) -> None:

@@ -51,8 +51,11 @@ class SurvivorTransport(MpiTransport):
     ):
         """members: its ranks in the communicator. number: must differ from that of every transport with a rank in common."""
         super().__init__(comm, family, ranks or range(len(members)), route)
-        self.members, self.first_tag, self.last_tag = members, number << TAG_BITS, GROUPS - 1
-        self.rank, self.size = members.index(comm.rank), len(members)
+        self.members = members
+        self.first_tag = number << TAG_BITS
+        self.last_tag = GROUPS - 1
+        self.rank = members.index(comm.rank)
+        self.size = len(members)
 
     def split(self, color: int | None, key: int) -> SurvivorTransport | None:
         """Split by messages, in which the ranks also find a transport number that none of them has used."""
@@ -118,7 +121,8 @@ def shrink(transport: Transport) -> Transport:
         return transport.shrink()
     comm, *remaining = transport.reserves
     survivors = SurvivorTransport(comm, surviving_ranks(comm), route=transport.route_among(range(comm.size), "reserve"))
-    survivors.reserves, survivors.first = remaining, transport.first
+    survivors.reserves = remaining
+    survivors.first = transport.first
     return survivors
 
 

@@ -29,7 +29,10 @@ class Tagged:
         self, transport: MpiTransport, pieces: Sequence[_Piece | _TlsPiece], length: int, source: int | None, min_length: int
     ):
         """length: the bytes of the array. min_length: the bytes of the shortest message that is no error."""
-        self._transport, self._pieces, self._length, self._source = transport, pieces, length, source
+        self._transport = transport
+        self._pieces = pieces
+        self._length = length
+        self._source = source
         self._min_length = min_length
         transport.under_way[0] += 1
         self._ended = False
@@ -75,7 +78,9 @@ class _Piece:
     """An MPI request that keeps the status of its message."""
 
     def __init__(self, transport: MpiTransport, x: Array, peer: int, tag: int, receives: bool):
-        self._transport, self._nbytes, self._receives = transport, x.nbytes, receives
+        self._transport = transport
+        self._nbytes = x.nbytes
+        self._receives = receives
         self.status = transport.MPI.Status()
         self.request = MpiRequest(self, transport, "a receive" if receives else "a send", None, x)
         self._mpi_request = (transport.comm.Irecv if receives else transport.comm.Isend)([x, transport.MPI.BYTE], peer, tag)
@@ -147,7 +152,8 @@ def receive(transport: MpiTransport, x: Array, source: int | None, tag: int, exa
     exact: if False, a shorter message fills the start of the array, unless the array needs several pieces.
     Raises: UsageError (no such tag; too long).
     """
-    number, parts = _number(transport, tag), _cut(x)
+    number = _number(transport, tag)
+    parts = _cut(x)
     if source is None and len(parts) > 1:
         raise UsageError(f"a message from any rank has 2**30 bytes at most, got {x.nbytes}: name the source, or send slices")
     pieces = [_piece(transport, part, source, number, receives=True) for part in parts]

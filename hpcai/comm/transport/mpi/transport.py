@@ -77,14 +77,20 @@ class MpiTransport:
         comm.Set_errhandler(library.load().ERRORS_RETURN)  # errors become exceptions
         self.family = family or Family()
         self.family.transports.add(self)
-        self.rank, self.size, self.ranks = comm.rank, comm.size, ranks or range(comm.size)
+        self.rank = comm.rank
+        self.size = comm.size
+        self.ranks = ranks or range(comm.size)
         self.MPI = library.load()
         self.members: Sequence[int] = range(comm.size)
         self.first_tag = 0
         self.last_tag: int | None = None
-        self.voters, self.reserves, self.first = comm, list[Any](), dict[int, Any]()
+        self.voters = comm
+        self.reserves = list[Any]()
+        self.first = dict[int, Any]()
         self.expected, self.under_way = self.family.expected, self.family.under_way
-        self.timeout_s, self.waiting_since, self.waited_s = timeouts.timeout_s(), 0.0, 0.0
+        self.timeout_s = timeouts.timeout_s()
+        self.waiting_since = 0.0
+        self.waited_s = 0.0
         self._was_split = False
         self._node: int | None = None
         self.idle: dict[tuple[Any, ...], Any] = {}
@@ -195,7 +201,8 @@ class MpiTransport:
 
     def _maximum_by_messages(self, out: Array, x: Array) -> None:
         """Find the maximum in rounds over distances 1, 2, 4, ..."""
-        received, step = np.empty_like(out), 1
+        received = np.empty_like(out)
+        step = 1
         out[...] = x
         while step < self.size:
             sent = self._message(out, (self.rank + step) % self.size, AGREEING_TAG, AGREEMENT, receives=False)
@@ -209,7 +216,9 @@ class MpiTransport:
 
         This rank announces to all ranks that it waits, and listens for ALARM_S for the same announcement from others.
         """
-        token, status, tag = bytearray(1), self.MPI.Status(), self.first_tag + ALARM_TAG
+        token = bytearray(1)
+        status = self.MPI.Status()
+        tag = self.first_tag + ALARM_TAG
         for rank in self.members:
             self.comm.Isend([token, self.MPI.BYTE], rank, tag)
         waiting: set[int] = set()
@@ -304,7 +313,8 @@ class MpiTransport:
 
     def freeing_family(self) -> Callable[[], None]:
         """Return a function that frees this first transport of a family and its splits, and keeps none of them alive."""
-        dropped, free = self.family.dropped, partial(_free, self.comm, self.idle)
+        dropped = self.family.dropped
+        free = partial(_free, self.comm, self.idle)
 
         def free_family() -> None:
             dropped.free_all()
@@ -390,7 +400,8 @@ class MpiTransport:
         """Exchange an empty message with every other rank. Open MPI asks its launcher for a peer's address before the first
         message to it, and waits for ever if the peer has failed by then, as in Revoke, which sends to all ranks.
         """
-        nothing, tag = bytearray(), self.first_tag + CONNECTING_TAG
+        nothing = bytearray()
+        tag = self.first_tag + CONNECTING_TAG
         others = [rank for rank in self.members if rank != self.comm.rank]
         with self.failing("the first messages"):
             pending = [self.comm.Irecv(nothing, rank, tag) for rank in others]
@@ -458,7 +469,8 @@ class Family:
         self.releases: list[weakref.WeakMethod] = []
         self.expected: dict[Any, list[Any]] = {}
         self.under_way = array("q", [0])
-        self.given_up, self.numbers = False, 0
+        self.given_up = False
+        self.numbers = 0
         self.has_host = False
 
     def serve_host(self) -> None:

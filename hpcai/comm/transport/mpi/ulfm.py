@@ -59,7 +59,8 @@ def _end_with_launcher() -> None:
     Otherwise the kernel would then resume a frozen rank. That rank would take the other ranks' end for a failure, and continue on
     its own in the files of the restarted run.
     """
-    parent, libc = os.getppid(), ctypes.CDLL(None)
+    parent = os.getppid()
+    libc = ctypes.CDLL(None)
     if hasattr(libc, "prctl"):
         libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:

@@ -69,7 +69,8 @@ def save(tuned: BarrierPlan, ranks: int) -> str:
 
 
 def _parse(entry: Mapping[str, Any]) -> BarrierPlan:
-    groups, nbytes = entry["groups"], entry["unshared_bytes"]
+    groups = entry["groups"]
+    nbytes = entry["unshared_bytes"]
     if groups not in BARRIERS or type(nbytes) is not int or not 0 <= nbytes <= SHORT_BYTES:
         raise ValueError(entry)
     return BarrierPlan(groups, nbytes)

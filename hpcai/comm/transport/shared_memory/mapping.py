@@ -185,7 +185,8 @@ def _through_proc(rank: int, create: Callable[[], int], broadcast: Callable[[Any
 
 def _with_name(transport: Transport) -> int:
     """Open the file as `open_without_name` does, but by a name, which is removed before returning."""
-    handle, name = -1, ""
+    handle = -1
+    name = ""
     if transport.rank == 0:
         with contextlib.suppress(OSError):
             handle, name = tempfile.mkstemp(prefix="hpcai-", dir=FOLDER)

@@ -52,7 +52,9 @@ class Node:
 
     def __init__(self, transport: Transport, slots: Array):
         """slots: shared memory with one slot per rank, for its barrier flags, its call's key and its segments."""
-        self.transport, self.slots, self.given_up = transport, slots, False
+        self.transport = transport
+        self.slots = slots
+        self.given_up = False
         crowded = max(launch().local_size, transport.size) > host.node_cores()
         self.native = native.node(transport.rank, transport.size, slots, timeouts.timeout_s(), crowded)
         this = weakref.proxy(self)  # in a cycle, a dropped communicator would keep its memory until the collector runs
@@ -85,7 +87,8 @@ class Node:
         locations = [topology.Location(None, None)] * self.transport.size
         if plan.groups in topology.Location._fields:
             locations = self.transport.exchange(topology.location())
-        self.plan, self.native.unshared_bytes = plan, plan.unshared_bytes
+        self.plan = plan
+        self.native.unshared_bytes = plan.unshared_bytes
         self.native.leader = barriers.leaders(plan.groups, locations)[self.transport.rank]
 
     def numa_node(self) -> int:
@@ -199,7 +202,8 @@ def _progress_of(transport: Transport) -> Callable[[], None]:
 
     Without messages of hpcai in flight it is called seldom, so it repeats: a long message of the program needs many rounds.
     """
-    method, under_way = weakref.WeakMethod(transport.progress), transport.under_way
+    method = weakref.WeakMethod(transport.progress)
+    under_way = transport.under_way
 
     def progress() -> None:
         if (alive := method()) is not None:
@@ -230,7 +234,8 @@ class _Part:
     """Kept alive by an array of a rank's part of `x`, whose memory it keeps in use."""
 
     def __init__(self, x: Array, memory: Array):
-        self.x, self.__array_interface__ = x, memory.__array_interface__
+        self.x = x
+        self.__array_interface__ = memory.__array_interface__
 
 
 def attach(transport: Transport) -> Node | None:

@@ -35,7 +35,9 @@ class BlockPool(Generic[B]):
         """allocate(number, stride): returns a new block, or None on all ranks. give_back(numbers): is called before blocks are
         removed from the pool. Both are collective.
         """
-        self._transport, self._new, self._give_back = transport, allocate, give_back
+        self._transport = transport
+        self._new = allocate
+        self._give_back = give_back
         self.blocks: dict[int, B] = {}
         self.dropped: set[int] = set()
         self.allocations = 0
@@ -63,7 +65,8 @@ class BlockPool(Generic[B]):
         free = self._transport.allreduce_object(frozenset(self.dropped), frozenset.intersection)
         fits = sorted((self.blocks[i].stride, i) for i in free if stride <= self.blocks[i].stride <= 2 * stride)
         chosen = fits[0][1] if fits else None
-        pooled, surplus = 0, []
+        pooled = 0
+        surplus = []
         for i in sorted(free - {chosen}):
             pooled += self.blocks[i].stride * self._transport.size
             if pooled > POOL_BYTES:

@@ -71,7 +71,9 @@ class TlsConnection:
     """A socket of the network. events: the events for which the socket is watched."""
 
     def __init__(self, owner: ConnectionOwner):
-        self.owner, self.events, self.peer = owner, 0, ""
+        self.owner = owner
+        self.events = 0
+        self.peer = ""
         self.socket: socket.socket | None = None
 
     def advance(self, events: int) -> None:
@@ -112,21 +114,28 @@ class Outgoing(TlsConnection):
 
     def __init__(self, owner: ConnectionOwner, peer: str, addresses: Sequence[tuple[str, int]]):
         super().__init__(owner)
-        self.peer, self.addresses = peer, addresses
-        self.queue, self.pieces, self.unanswered = deque[Parcel](), deque[memoryview](), dict[int, Parcel]()
+        self.peer = peer
+        self.addresses = addresses
+        self.queue = deque[Parcel]()
+        self.pieces = deque[memoryview]()
+        self.unanswered = dict[int, Parcel]()
         self.sending: Parcel | None = None
         self.number = self.sending_number = 0
         self._begin()
 
     def _begin(self) -> None:
         self.untried = deque([*self.addresses] * ROUNDS)
-        self.carried, self.renewing = 0, False
+        self.carried = 0
+        self.renewing = False
         self._dial("it has no IPv4 address that this host lacks")
 
     def _dial(self, problem: str) -> None:
         """Try the next address. problem: why the last one failed."""
         self.close()
-        self.welcomed, self.shaken, self.heard, self.deadline = False, False, b"", 0.0
+        self.welcomed = False
+        self.shaken = False
+        self.heard = b""
+        self.deadline = 0.0
         while self.untried:
             self.address = self.untried.popleft()
             try:
@@ -191,7 +200,8 @@ class Outgoing(TlsConnection):
             if code := self.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
                 raise OSError(code, os.strerror(code))
             self.owner.watch(self, 0)
-            self.socket, self.deadline = self.owner.own.client.wrap_socket(self.socket, do_handshake_on_connect=False), 0.0
+            self.socket = self.owner.own.client.wrap_socket(self.socket, do_handshake_on_connect=False)
+            self.deadline = 0.0
         if not self._shake_hands(self.socket):
             return False
         if identity.peer_name(self.socket) != self.peer:
@@ -266,7 +276,9 @@ class Incoming(TlsConnection):
         super().__init__(owner)
         _configure(accepted)
         self.socket = owner.own.server.wrap_socket(accepted, server_side=True, do_handshake_on_connect=False)
-        self.header, self.filled, self.unsent = memoryview(bytearray(HEADER.size)), 0, ANSWER.pack(WELCOME)
+        self.header = memoryview(bytearray(HEADER.size))
+        self.filled = 0
+        self.unsent = ANSWER.pack(WELCOME)
         self.carries = False
         self.message: InboundMessage | None = None
         owner.watch(self, select.EPOLLIN)
@@ -296,7 +308,8 @@ class Incoming(TlsConnection):
 
     def _read(self, tls: ssl.SSLSocket) -> None:
         """Read about TURN_BYTES, and all that OpenSSL has decrypted, since the socket reports no event for those bytes."""
-        budget, read = TURN_BYTES, cast("Callable[[int, memoryview], int]", tls.read)
+        budget = TURN_BYTES
+        read = cast("Callable[[int, memoryview], int]", tls.read)
         with contextlib.suppress(*BLOCKED):
             while budget > 0 or tls.pending():
                 if self.message is None:
@@ -316,7 +329,8 @@ class Incoming(TlsConnection):
         if self.filled < HEADER.size:
             return
         context, tag, nbytes, number = HEADER.unpack(self.header)
-        self.filled, self.carries = 0, number != RENEW
+        self.filled = 0
+        self.carries = number != RENEW
         if number == RENEW:
             self.unsent += ANSWER.pack(RENEW)
             return

@@ -24,11 +24,16 @@ class Parcel:
     __slots__ = ("complete", "label", "memory", "nbytes", "peer")
 
     def __init__(self, memory: memoryview, peer: str | None, label: Label):
-        self.memory, self.peer, self.label, self.nbytes, self.complete = memory, peer, label, len(memory), False
+        self.memory = memory
+        self.peer = peer
+        self.label = label
+        self.nbytes = len(memory)
+        self.complete = False
 
     def finish(self) -> None:
         """Mark the parcel as complete, and let go of its array."""
-        self.memory, self.complete = NOTHING, True
+        self.memory = NOTHING
+        self.complete = True
 
 
 class InboundMessage:
@@ -40,13 +45,18 @@ class InboundMessage:
     __slots__ = ("filled", "label", "memory", "nbytes", "number", "peer", "receive")
 
     def __init__(self, peer: str, label: Label, nbytes: int, number: int):
-        self.peer, self.label, self.nbytes, self.number = peer, label, nbytes, number
-        self.memory, self.filled = NOTHING, 0
+        self.peer = peer
+        self.label = label
+        self.nbytes = nbytes
+        self.number = number
+        self.memory = NOTHING
+        self.filled = 0
         self.receive: Parcel | None = None
 
     def divert(self) -> None:
         """Take the message's bytes into memory of its own."""
-        self.memory, self.receive = np.empty(self.nbytes, np.uint8).data, None
+        self.memory = np.empty(self.nbytes, np.uint8).data
+        self.receive = None
 
     def finish_if_whole(self) -> bool:
         """Return whether all bytes have arrived, and then complete the receive."""
@@ -65,7 +75,8 @@ class Matcher:
     """
 
     def __init__(self, acknowledge: Callable[[str, int], None]):
-        self.acknowledge, self.closed = acknowledge, set[bytes]()
+        self.acknowledge = acknowledge
+        self.closed = set[bytes]()
         self.posted: dict[Label, deque[Parcel]] = {}
         self.early: dict[Label, deque[InboundMessage]] = {}
 

@@ -49,19 +49,26 @@ class TlsNetwork:
     """
 
     def __init__(self, own: identity.Identity, listener: socket.socket):
-        self.own, self.listener, self.port = own, listener, listener.getsockname()[1]
+        self.own = own
+        self.listener = listener
+        self.port = listener.getsockname()[1]
         self.peers: dict[str, PeerAddress] = {}
         self.lost: dict[str, tuple[float, str]] = {}
         self.failure: tuple[type[HpcaiError], str] | None = None
-        self.matcher, self.moved = Matcher(self._acknowledge), 0
+        self.matcher = Matcher(self._acknowledge)
+        self.moved = 0
         self.outgoing: dict[str, Outgoing] = {}
         self.incoming: dict[str, Incoming] = {}
         self.answers: dict[str, bytearray] = {}
         self._watched: dict[int, TlsConnection] = {}
         self._strangers: list[Incoming] = []
         self._to_answer: set[str] = set()
-        self._poller, self._lock, self._inside = select.epoll(), threading.RLock(), False
-        self._polled_at, self._expire_at, self._closed = 0.0, 0.0, False
+        self._poller = select.epoll()
+        self._lock = threading.RLock()
+        self._inside = False
+        self._polled_at = 0.0
+        self._expire_at = 0.0
+        self._closed = False
         listener.setblocking(False)
         self._poller.register(listener, select.EPOLLIN)
         self._thread = threading.Thread(target=self._serve, daemon=True, name="hpcai watch connections")

@@ -52,7 +52,9 @@ class Route:
     """The names of the processes of an MPI communicator, in rank order, and the context that marks its messages."""
 
     def __init__(self, network: TlsNetwork, names: Sequence[str], context: bytes):
-        self.network, self.names, self.context = network, names, context
+        self.network = network
+        self.names = names
+        self.context = context
         self._derived = Counter[bytes]()
 
     def among(self, members: Sequence[int], purpose: object) -> Route:
@@ -76,10 +78,13 @@ class TlsRequest:
 
     def __init__(self, transport: Any, x: Array, peer: int | None, tag: int, activity: str, receives: bool):
         """transport: an MpiTransport with a route. peer: a rank of the transport; None receives from any rank."""
-        self.transport, self.activity, self._ended = transport, activity, False
+        self.transport = transport
+        self.activity = activity
+        self._ended = False
         self.key = None if peer is None else (activity, 0, x.nbytes, peer, tag)
         self._route: Route = transport.route
-        self._network, self._nbytes = self._route.network, x.nbytes
+        self._network = self._route.network
+        self._nbytes = x.nbytes
         self._member = transport.MPI.ANY_SOURCE if peer is None else transport.members[peer]
         if not x.flags.forc or (receives and not x.flags.writeable):
             raise ValueError(f"{activity} expected a contiguous{', writeable' * receives} array")
@@ -111,7 +116,8 @@ class TlsRequest:
         """
         if self._advance(0.0):
             return
-        transport, moved = self.transport, self._network.moved
+        transport = self.transport
+        moved = self._network.moved
         with timeouts.TimedWait(transport, for_late=self.activity == AGREEMENT) as wait:
             waited = 0.0
             while not self._advance(0.0 if waited < SPIN_S and not background.computing else SLEEP_S):
@@ -128,7 +134,8 @@ class TlsRequest:
     def _is_moving(self) -> bool:
         """Return whether a connection with the peer is within a message. Other traffic must not keep a stalled wait alive."""
         peer = self._parcel.peer or ""
-        incoming, outgoing = self._network.incoming.get(peer), self._network.outgoing.get(peer)
+        incoming = self._network.incoming.get(peer)
+        outgoing = self._network.outgoing.get(peer)
         return bool((incoming is not None and incoming.message) or (outgoing is not None and outgoing.pieces))
 
     def _advance(self, wait_s: float) -> bool:
@@ -159,7 +166,8 @@ class TlsRequest:
 
     def _watch_peer(self) -> None:
         """Let MPI move a host's messages and report failed ranks, and raise if the peer's connection has ended."""
-        transport, survives = self.transport, ulfm.enabled()
+        transport = self.transport
+        survives = ulfm.enabled()
         if (survives or transport.family.has_host) and not transport.MPI.Is_finalized():
             with transport.failing(self.activity):
                 transport.comm.Iprobe(self._member, PROBING_TAG)
@@ -246,7 +254,8 @@ def _on_all_ranks(error: HpcaiError) -> HpcaiError:
 @functools.cache
 def _network() -> TlsNetwork:
     """Return this process's network. Raises: UsageError, LaunchError."""
-    own, listener = identity.own(), keyed.listener(BACKLOG)
+    own = identity.own()
+    listener = keyed.listener(BACKLOG)
     if listener is None:
         raise LaunchError("encryption needs a TCP port on each rank, and this rank may not listen")
     network = TlsNetwork(own, listener)

@@ -29,7 +29,9 @@ _NO_CLASS = re.compile(
 class ImageFolder(FileFormat):
     """Each file is a block, so a shuffle of blocks is one of samples. The layout is the class of each file of the shard."""
 
-    name, splits_by_folder, skips_unwanted = "images", True, True
+    name = "images"
+    splits_by_folder = True
+    skips_unwanted = True
     suffixes: tuple[str, ...] = media.IMAGE_SUFFIXES
     kind: Kind = "image"
 
@@ -61,7 +63,8 @@ class ImageFolder(FileFormat):
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """See FileFormat."""
-        file, names = shard.files[block], {column.name for column in columns}
+        file = shard.files[block]
+        names = {column.name for column in columns}
         values: dict[str, Any] = {"file": [file.name.encode(errors="replace").decode()]}
         if "label" in names:
             values["label"] = np.array(shard.layout[block : block + 1], np.int64)
@@ -75,7 +78,9 @@ class ImageFolder(FileFormat):
 class SoundFolder(ImageFolder):
     """As for images."""
 
-    name, suffixes, kind = "sounds", media.SOUND_SUFFIXES, "sound"
+    name = "sounds"
+    suffixes = media.SOUND_SUFFIXES
+    kind = "sound"
 
 
 def _class_of(file: DataFile) -> str:

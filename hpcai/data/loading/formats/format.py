@@ -110,7 +110,8 @@ class FileFormat:
 
     def describe(self, shard: FileShard, block: int, row: int | None = None) -> str:
         """Return the place of a block, or of a row in it, for a message."""
-        first, name = sum(shard.rows[:block]), " and ".join(file.path for file in shard.files)
+        first = sum(shard.rows[:block])
+        name = " and ".join(file.path for file in shard.files)
         if row is not None:
             return f"{name}, sample {first + row:,}"
         return name if len(shard.rows) == 1 else f"{name}, samples {first:,} to {first + shard.rows[block] - 1:,}"
@@ -129,7 +130,9 @@ class FileFormat:
 
     def unpacked(self, file: DataFile) -> bytes:
         """Return all bytes of a compressed file. Raises: DataError if they are more than a block may have."""
-        limit, pieces, size = self.options.block_limit, [], 0
+        limit = self.options.block_limit
+        pieces = []
+        size = 0
         if file.size <= limit:
             with pa.CompressedInputStream(pa.BufferReader(self.storage.read(file)), codec_of(file)) as stream:
                 while size <= limit and (piece := stream.read(BLOCK_BYTES)):

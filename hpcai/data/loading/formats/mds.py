@@ -42,7 +42,8 @@ class Mds(FileFormat):
     A shard's hash is checked when the shard is read as one block, and by `verify`.
     """
 
-    name, suffixes = "MDS", compressed(".mds")
+    name = "MDS"
+    suffixes = compressed(".mds")
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
         """See FileFormat. Shards keep the order of the nearest index, which the listing has checked. Raises: DataError."""
@@ -61,7 +62,8 @@ class Mds(FileFormat):
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
         (file,), entry = shard.files, shard.layout
-        count, size = entry["samples"], entry["raw_data"]["bytes"]
+        count = entry["samples"]
+        size = entry["raw_data"]["bytes"]
         if file.size != (expected := entry["zip_data"]["bytes"] if codec_of(file) else size):
             raise ValueError(f"expected {expected:,} bytes, as {INDEX} says, got {f'{file.size:,}' if file.size else 'none'}")
         if not 0 <= count <= size // 4:
@@ -91,7 +93,8 @@ class Mds(FileFormat):
             return whole[start:stop]
 
         offsets = np.frombuffer(part(4 + 4 * first, 8 + 4 * (first + count)), "<u4").tolist()
-        content, fixed = part(offsets[0], offsets[-1]), entry["column_sizes"]
+        content = part(offsets[0], offsets[-1])
+        fixed = entry["column_sizes"]
         head = struct.Struct(f"<{sum(not size for size in fixed)}I")
         split = functools.partial(_cells, head, fixed)
         samples = [decoded(split, content[start - offsets[0] : stop - offsets[0]]) for start, stop in pairwise(offsets)]
@@ -164,7 +167,9 @@ def _column(name: str, encoding: str) -> FileColumn:
 def _array(cell: bytes, dtype: str) -> Any:
     """Return an array that states its shape and, unless the encoding does, its dtype."""
     if not dtype:
-        dtype, cell = _DTYPES[cell[0]], cell[1:]
-    dims, width = cell[0] >> 2, 1 << (cell[0] & 3)
+        dtype = _DTYPES[cell[0]]
+        cell = cell[1:]
+    dims = cell[0] >> 2
+    width = 1 << (cell[0] & 3)
     shape = np.frombuffer(cell, f"<u{width}", dims, 1).tolist()
     return np.frombuffer(cell, dtype, math.prod(shape), 1 + dims * width).reshape(shape).copy()

@@ -47,7 +47,8 @@ class Npy(FileFormat):
     shard. The layout is the header of each file.
     """
 
-    name, skips_unwanted = "npy", True
+    name = "npy"
+    skips_unwanted = True
     suffixes: tuple[str, ...] = (".npy",)
     uses_arrow = False
 
@@ -135,7 +136,8 @@ def _parts(file: DataFile) -> tuple[str, str]:
 class TokenFiles(Npy):
     """Each file is a row of tokens. A sample has context + 1 tokens, and begins at the last token of the one before."""
 
-    name, suffixes = "tokens", (".npy", ".bin")
+    name = "tokens"
+    suffixes = (".npy", ".bin")
 
     def shards(self, files: list[DataFile], listed: list[DataFile]) -> list[FileShard]:
         """See FileFormat."""
@@ -156,13 +158,15 @@ class TokenFiles(Npy):
     def _plain_header(self, file: DataFile) -> NpyHeader:
         magic, _, count = struct.unpack("<3i", self.storage.read(file, 0, 12)) if file.size >= _HEADER_BYTES else (0, 0, 0)
         if magic in _MAGIC:
-            dtype, offset = np.dtype(_MAGIC[magic]), _HEADER_BYTES
+            dtype = np.dtype(_MAGIC[magic])
+            offset = _HEADER_BYTES
         elif self.options.token_dtype is None:
             raise UsageError(
                 f"{file.path} does not say how wide its tokens are; expected token_dtype, as in token_dtype='uint16'"
             )
         else:
-            dtype, offset = np.dtype(self.options.token_dtype), 0
+            dtype = np.dtype(self.options.token_dtype)
+            offset = 0
             count = -(-file.size // dtype.itemsize)
             first = np.frombuffer(self.storage.read(file, 0, min(file.size, 4096) // 16 * 16), dtype)
             if len(first) >= 64 and first[::2].any() and not first[1::2].any():

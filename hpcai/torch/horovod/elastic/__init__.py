@@ -93,7 +93,8 @@ def _run_with_recovery(state: TorchState, train: Callable[[], Any]) -> Any:
 
 def _continue_on_survivors(failures: list[RankFailed]) -> None:
     """Make the surviving ranks the new world. Collective over them."""
-    before, membership = job.init().size, Membership(job.init().transport, 0, given_up=failures)
+    before = job.init().size
+    membership = Membership(job.init().transport, 0, given_up=failures)
 
     def restart() -> None:
         job.adopt(Communicator(membership.world))

@@ -19,12 +19,15 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0):
         """shuffle, seed: determine the order, which differs between epochs and is equal on all ranks."""
-        self.dataset, self.shuffle, self.seed = dataset, shuffle, seed
+        self.dataset = dataset
+        self.shuffle = shuffle
+        self.seed = seed
         self.set_epoch(0)
 
     def set_epoch(self, epoch: int) -> None:
         """Begin an epoch, with all samples."""
-        self.epoch, self.processed_indices = epoch, set[int]()
+        self.epoch = epoch
+        self.processed_indices = set[int]()
         self.reset()
 
     def reset(self) -> None:
@@ -61,7 +64,8 @@ class ElasticSampler(torch.utils.data.Sampler[int]):
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue from a `state_dict`."""
-        self.epoch, self.processed_indices = state_dict["epoch"], set(state_dict["processed_indices"])
+        self.epoch = state_dict["epoch"]
+        self.processed_indices = set(state_dict["processed_indices"])
         self.reset()
 
     def __iter__(self) -> Iterator[int]:

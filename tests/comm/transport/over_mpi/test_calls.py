@@ -55,7 +55,10 @@ class Comm:
     """A communicator that says what it was asked."""
 
     def __init__(self, rank=0, size=1, **more):
-        self.rank, self.size, self.asked, self.handler = rank, size, [], None
+        self.rank = rank
+        self.size = size
+        self.asked = []
+        self.handler = None
         self.__dict__.update(more)
 
     def Set_errhandler(self, handler):
@@ -104,7 +107,8 @@ def beginning(rank=0, size=2):
 
 def test_a_message_with_the_same_buffer_and_peer_reuses_its_request():
     transport, requests_made = beginning()
-    x, y = np.zeros(6), np.zeros(6)
+    x = np.zeros(6)
+    y = np.zeros(6)
     request = transport.send(x, 1, 2)
     request.wait()
     address = x.__array_interface__["data"][0]
@@ -132,7 +136,8 @@ def test_a_message_with_the_same_buffer_and_peer_reuses_its_request():
 def test_a_request_in_flight_is_not_reused():
     transport, requests_made = beginning()
     x = np.zeros(3)
-    first, second = transport.send(x, 1), transport.send(x, 1)
+    first = transport.send(x, 1)
+    second = transport.send(x, 1)
     assert len(requests_made) == 2
     first.wait()
     second.wait()
@@ -143,7 +148,8 @@ def test_a_request_in_flight_is_not_reused():
 def test_an_array_is_kept_until_its_message_has_ended_and_for_good_if_nobody_waits_for_that():
     transport, _ = beginning()
     x = np.zeros(3)
-    kept, sent = weakref.ref(x), transport.send(x, 1)
+    kept = weakref.ref(x)
+    sent = transport.send(x, 1)
     del x
     assert kept() is not None
     sent.wait()
@@ -340,7 +346,10 @@ def test_the_color_of_a_node_is_its_lowest_rank(monkeypatch):
 
 @pytest.mark.parametrize("here", [[0, 1, 2], [0, 2], [2]])
 def test_after_a_timeout_ranks_that_announce_no_wait_are_missing(monkeypatch, here):
-    clock, sent, received, probe_status = SimpleNamespace(s=50.0), [], [], SimpleNamespace(source=None)
+    clock = SimpleNamespace(s=50.0)
+    sent = []
+    received = []
+    probe_status = SimpleNamespace(source=None)
 
     def sleep(s):
         clock.s += s
@@ -370,14 +379,16 @@ def test_a_revoked_transport_takes_those_split_from_it_along_and_releases_waits_
         return Comm(Is_revoked=lambda: already, Revoke=lambda: revoked.append(name))
 
     transport = MpiTransport(comm("all"))
-    part, over = MpiTransport(comm("part"), transport.family), MpiTransport(comm("over", True), transport.family)
+    part = MpiTransport(comm("part"), transport.family)
+    over = MpiTransport(comm("over", True), transport.family)
     other = MpiTransport(comm("other"))
 
     class Memory:
         def release(self):
             revoked.append("memory")
 
-    memory, gone = Memory(), Memory()
+    memory = Memory()
+    gone = Memory()
     part.on_failure(memory.release)
     part.on_failure(gone.release)
     del gone
@@ -388,7 +399,8 @@ def test_a_revoked_transport_takes_those_split_from_it_along_and_releases_waits_
 
 
 def test_shrink_and_grow():
-    new_comm, calls = Comm(1, 2), []
+    new_comm = Comm(1, 2)
+    calls = []
     assert MpiTransport(Comm(2, 3, Shrink=lambda: new_comm)).shrink().comm is new_comm
 
     def spawn(*arguments, **named):
@@ -403,7 +415,8 @@ def test_shrink_and_grow():
 
 
 def test_connect_all_sends_to_every_other_rank():
-    calls, waited = [], []
+    calls = []
+    waited = []
 
     def begin(kind):
         def call(buffer, rank, tag):
@@ -450,7 +463,9 @@ LOAD = library.load
     "loaded, finalize, ours", [(False, None, True), (True, None, False), (False, False, False), (False, True, False)]
 )
 def test_hpcai_finalizes_mpi_unless_the_program_imported_mpi4py_first(monkeypatch, loaded, finalize, ours):
-    registered, finalized, state = [], [], SimpleNamespace(up=not ours, down=False)
+    registered = []
+    finalized = []
+    state = SimpleNamespace(up=not ours, down=False)
     MPI = SimpleNamespace(
         Init_thread=lambda: setattr(state, "up", True),
         Get_library_version=FAKE.Get_library_version,

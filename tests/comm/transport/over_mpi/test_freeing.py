@@ -17,7 +17,8 @@ def watch(dropped, transport, free, tag=-1):
 
 def test_a_communicator_is_freed_when_all_its_ranks_have_dropped_it():
     def program(comm):
-        dropped, freed = DroppedCommunicators(), []
+        dropped = DroppedCommunicators()
+        freed = []
         transports = {name: Transport([0, 1, 2]) for name in "abc"} | ({"pair": Transport([0, 2])} if comm.rank != 1 else {})
         for name, transport in transports.items():
             watch(dropped, transport, lambda name=name: freed.append(name))
@@ -38,7 +39,9 @@ def test_a_communicator_is_freed_when_all_its_ranks_have_dropped_it():
 
 def test_a_communicator_that_was_freed_explicitly_is_not_freed_again():
     def program(comm):
-        dropped, freed, transport = DroppedCommunicators(), [], Transport([0, 1])
+        dropped = DroppedCommunicators()
+        freed = []
+        transport = Transport([0, 1])
         watch(dropped, transport, lambda: freed.append(1)).detach()
         del transport
         dropped.free(comm.transport)
@@ -51,7 +54,8 @@ def test_groups_of_several_threads_may_be_made_in_any_order():
     """Their tags tell them apart."""
 
     def program(comm):
-        dropped, freed = DroppedCommunicators(), []
+        dropped = DroppedCommunicators()
+        freed = []
         transports = {tag: Transport([0, 1]) for tag in ((1, 2), (2, 1))[comm.rank]}
         for tag, transport in transports.items():
             watch(dropped, transport, lambda tag=tag: freed.append(tag), tag)

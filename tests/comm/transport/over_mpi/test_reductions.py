@@ -7,7 +7,8 @@ from hpcai.comm.transport.mpi import reductions
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("op", ["max", "min"])
 def test_the_order_of_floats_is_kept_and_a_NaN_wins(dtype, op):
-    tiny, huge = np.finfo(dtype).smallest_subnormal, np.finfo(dtype).max
+    tiny = np.finfo(dtype).smallest_subnormal
+    huge = np.finfo(dtype).max
     x = np.array([-np.inf, -huge, -1, -tiny, -0.0, 0.0, tiny, 1, huge, np.inf], dtype)
     order = reductions.of_floats(x, op)
     assert (np.diff(order) > 0).all()

@@ -19,8 +19,13 @@ class Transport:
 
     def __init__(self):
         self.MPI = SimpleNamespace(Exception=Failure)
-        self.rank, self.expected, self.timeout_s, self.waiting_since, self.waited_s = 3, {}, 10.0, 0.0, 0.0
-        self.kept, self.advice = [], ""
+        self.rank = 3
+        self.expected = {}
+        self.timeout_s = 10.0
+        self.waiting_since = 0.0
+        self.waited_s = 0.0
+        self.kept = []
+        self.advice = ""
 
     def keep(self, request, key):
         self.kept.append((request, key))
@@ -33,7 +38,8 @@ class Late:
     """An MPI request that is complete at its test of this number, counted from 0."""
 
     def __init__(self, at):
-        self.at, self.tests = at, 0
+        self.at = at
+        self.tests = 0
 
     def Test(self):
         self.tests += 1
@@ -43,7 +49,8 @@ class Late:
 @pytest.fixture
 def did(monkeypatch):
     """What a wait does beside its tests, each with its effect on the clock."""
-    done, clock = [], SimpleNamespace(s=100.0)
+    done = []
+    clock = SimpleNamespace(s=100.0)
 
     def sleep(s):
         done.append(s)
@@ -63,7 +70,8 @@ def did(monkeypatch):
 
 def test_a_short_wait_only_polls(did):
     for at in (0, 1, POLLS - 1):
-        transport, request = Transport(), Late(at)
+        transport = Transport()
+        request = Late(at)
         MpiRequest(request, transport, "a send", ("key", 1)).wait()
         assert request.tests == at + 1
         assert transport.kept == [(request, ("key", 1))]
@@ -91,7 +99,8 @@ def test_during_computation_a_wait_sleeps_increasingly_unless_there_is_a_spare_c
 
 @pytest.mark.parametrize("activity, counts", [(requests.AGREEMENT, True), ("a send", False)])
 def test_only_waits_for_others_to_come_are_counted(did, activity, counts):
-    transport, since = Transport(), []
+    transport = Transport()
+    since = []
     transport.waited_s = 5.0
 
     class Seen(Late):
@@ -109,7 +118,8 @@ def test_only_waits_for_others_to_come_are_counted(did, activity, counts):
 @pytest.mark.parametrize("beside", [False, True])
 def test_a_wait_raises_at_the_timeout(did, monkeypatch, beside):
     monkeypatch.setattr(requests.background, "computing", beside)
-    transport, calls = Transport(), []
+    transport = Transport()
+    calls = []
     transport.timeout_s = 0.004
 
     def error(*arguments):
@@ -134,7 +144,8 @@ def test_expected_messages_progress_during_a_wait(did, monkeypatch):
 
 
 def test_a_complete_request_is_kept_once_and_not_tested_again():
-    transport, request = Transport(), Late(1)
+    transport = Transport()
+    request = Late(1)
     pending = MpiRequest(request, transport, "a send", ("key",))
     assert [pending.done() for _ in range(4)] == [False, True, True, True]
     assert request.tests == 2

@@ -16,20 +16,20 @@ from tests.comm.transport.over_mpi.test_calls import FAKE, Comm, Failure
 def test_groups_share_a_communicator_and_keep_their_messages_apart(comm, monkeypatch):
     """Rank 1 takes no part, as if it had failed."""
     monkeypatch.setenv(ulfm.ENABLED, "1")
-    shared, members = comm.transport.comm.Dup(), [rank for rank in range(comm.size) if rank != 1]
+    shared = comm.transport.comm.Dup()
+    members = [rank for rank in range(comm.size) if rank != 1]
     if comm.rank != 1:
         transport = SurvivorTransport(shared, members)
         assert transport.exchange(comm.rank) == members
         assert [transport.agree([5, -7]), transport.agree([5, comm.rank])] == [True, False]
-        first, again, turned = (
-            transport.split(0, 0),
-            transport.among([0, 1], 7) if transport.rank < 2 else None,
-            transport.split(0, -transport.rank),
-        )
+        first = transport.split(0, 0)
+        again = transport.among([0, 1], 7) if transport.rank < 2 else None
+        turned = transport.split(0, -transport.rank)
         assert [turned.rank, turned.ranks[0]] == [transport.size - 1 - transport.rank, transport.size - 1]
         for each, other in ((first, 2), (again, 1)):
             if each is not None and transport.rank in (0, other):
-                came, peer = np.zeros(1), other - transport.rank
+                came = np.zeros(1)
+                peer = other - transport.rank
                 sent = [group.send(np.array([number]), peer) for number, group in ((1.0, transport), (2.0, each))]
                 for number, group in ((2.0, each), (1.0, transport)):
                     group.receive(came, peer).wait()
@@ -102,7 +102,8 @@ def test_a_recovery_makes_no_communicator(fake):
     assert len(splits) == 2
     shrunk = survivors.shrink(transport)
     assert (shrunk.comm, shrunk.size, len(shrunk.reserves)) == (transport.reserves[0], 37, survivors.MOST_RECOVERIES - 1)
-    training, single = shrunk._part(range(35), 1), shrunk._part([0], 2)
+    training = shrunk._part(range(35), 1)
+    single = shrunk._part([0], 2)
     assert [training.voters, single.voters] == [transport.first[38], None]
     assert training.all_agree(True)
     assert shrunk._part(range(37), 1).voters is shrunk.voters

@@ -11,7 +11,8 @@ pytestmark = pytest.mark.mpi(min_size=2)
 
 def test_messages_are_received_by_tag_and_from_any_rank(comm):
     if comm.rank == 0:
-        first, second = np.zeros(100000), np.zeros(2)
+        first = np.zeros(100000)
+        second = np.zeros(2)
         others = [tagged.receive(comm.transport, second, 1, 7), tagged.receive(comm.transport, first, None, 3)]
         for message in others:
             message.wait()

@@ -114,7 +114,9 @@ END_WITH_LAUNCHER = ulfm._end_with_launcher
 @pytest.mark.parametrize("parents, ended", [([7, 7], []), ([7, 1], [RanksLost.exit_code])])
 def test_the_kernel_ends_a_rank_with_its_launcher(monkeypatch, parents, ended):
     """Also one whose launcher ended before the kernel was told so."""
-    calls, codes, left = [], [], iter(parents)
+    calls = []
+    codes = []
+    left = iter(parents)
     monkeypatch.setattr(ulfm.ctypes, "CDLL", lambda name: SimpleNamespace(prctl=lambda *words: calls.append(words)))
     monkeypatch.setattr(ulfm.os, "getppid", lambda: next(left))
     monkeypatch.setattr(ulfm.os, "_exit", codes.append)

@@ -30,7 +30,8 @@ def here(tmp_path, monkeypatch):
 
 def results(comm, symmetric):
     """Return a digest of the results of all collectives, on arrays whose sums depend on the order."""
-    rng, arrays = np.random.default_rng(comm.rank), []
+    rng = np.random.default_rng(comm.rank)
+    arrays = []
     for n in (1, 8, 9, 129, 2048, 2049, 40_001):
         symmetric[:n] = x = rng.standard_normal(n, np.float32)
         arrays += [comm.allreduce(x.copy(), "mean"), comm.allreduce(symmetric[:n]).copy(), comm.reduce_scatter(x.copy())]
@@ -48,7 +49,8 @@ def test_all_plans_give_the_same_bytes(size, here):
     def program(comm):
         here.location = Location(comm.rank % 3, comm.rank % 3 // 2)
         symmetric = comm.symmetric_empty(40_001, np.float32)
-        expected, leaders = results(comm, symmetric), []
+        expected = results(comm, symmetric)
+        leaders = []
         for groups, nbytes in zip(BARRIERS, (0, 512, 8192, 32), strict=True):
             comm._memory.follow(BarrierPlan(groups, nbytes))
             assert results(comm, symmetric) == expected
@@ -84,7 +86,8 @@ def test_ranks_that_are_not_bound_keep_the_untuned_barrier():
 @pytest.mark.parametrize("size", [2, 32, 33])
 def test_the_untuned_plan_is_that_of_the_kernels(size):
     memory = threads.run(1, lambda comm: comm.transport.shared(size * native.slot_bytes()))[0]
-    kernels, plan = native.node(1, size, memory, 1.0, True), barriers.untuned(size)
+    kernels = native.node(1, size, memory, 1.0, True)
+    plan = barriers.untuned(size)
     assert (kernels.leader, kernels.unshared_bytes) == (barriers.leaders(plan.groups, [None] * size)[1], plan.unshared_bytes)
     with pytest.raises(ValueError, match="expected a rank"):
         kernels.leader = size

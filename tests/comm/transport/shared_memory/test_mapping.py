@@ -119,7 +119,8 @@ def test_where_standard_input_is_closed_its_descriptor_will_do(monkeypatch, name
 
 
 def test_only_its_owner_may_open_the_file(monkeypatch):
-    modes, inner = [], mapping._mapped
+    modes = []
+    inner = mapping._mapped
 
     def mapped(transport, handle, count):
         modes.append(os.fstat(handle).st_mode & 0o777)
@@ -151,7 +152,8 @@ def test_no_shared_memory_if_one_rank_cannot_reserve_its_part(monkeypatch, lacki
 
 
 def test_huge_pages_are_asked_for_and_may_be_refused(monkeypatch):
-    calls, inner = [], mapping._Mapping
+    calls = []
+    inner = mapping._Mapping
 
     class Mapped(inner):
         def madvise(self, advice):

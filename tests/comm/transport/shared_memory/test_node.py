@@ -51,7 +51,8 @@ def test_each_rank_knows_where_the_others_parts_lie():
     """Threads have the same addresses for it."""
 
     def program(comm):
-        x, y = comm.symmetric_empty(1000, np.float64), comm.symmetric_empty(3, np.uint8)
+        x = comm.symmetric_empty(1000, np.float64)
+        y = comm.symmetric_empty(3, np.uint8)
         for part in (x, x[7:], x[-1:], y):
             assert comm.addresses(part) == comm.allgather_object(part.__array_interface__["data"][0])
         at = comm.addresses(x)
@@ -130,7 +131,8 @@ def test_arrays_of_different_places_are_reduced_all_the_same(reach, staged, monk
     monkeypatch.setenv("HPCAI_STAGED_BYTES", staged)
 
     def program(comm):
-        x, y = comm.symmetric_empty(5000, np.float32), comm.symmetric_empty(5000, np.float32)
+        x = comm.symmetric_empty(5000, np.float32)
+        y = comm.symmetric_empty(5000, np.float32)
         own_array = [x, y, np.empty(5000, np.float32)][comm.rank]
         own_array[:] = comm.rank + 1
         return comm.allreduce(own_array).tolist()
@@ -165,7 +167,8 @@ def test_symmetric_arrays_are_read_where_the_others_have_them(size):
     n = 3000
 
     def program(comm):
-        x, results = comm.symmetric_empty(n, np.float32), {}
+        x = comm.symmetric_empty(n, np.float32)
+        results = {}
         own_array = np.arange(n) % 7 + 10.0 * comm.rank
         for kind in ("allreduce", "reduce_scatter", "allgather", "broadcast"):
             x[:] = own_array
@@ -217,7 +220,8 @@ COMPUTES = "import os, sys; os.sched_setaffinity(0, {int(sys.argv[1])}); print(f
 @pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="needs Linux")
 def test_a_rank_that_waits_soon_sees_that_others_have_given_up_though_its_core_is_busy():
     """Each time that it yields the core it gets it back milliseconds later, which must not go on for seconds."""
-    core, waiting = min(os.sched_getaffinity(0)), queue.Queue()
+    core = min(os.sched_getaffinity(0))
+    waiting = queue.Queue()
 
     def taken_away(thread):
         """How often it lost its core."""

@@ -62,7 +62,8 @@ long process_vm_writev(int pid, void* local, long locals, void* remote, long rem
 
 @pytest.mark.slow
 def test_random_histories_of_failures_change_no_memory(tmp_path):
-    count, library = os.environ.get("HPCAI_TORTURE", "40"), tmp_path / "freezing.so"
+    count = os.environ.get("HPCAI_TORTURE", "40")
+    library = tmp_path / "freezing.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=FREEZING, text=True, check=True)
     variables = os.environ | {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {library}"}
     done = subprocess.run([sys.executable, "-m", "tests.comm.histories", count], capture_output=True, text=True, env=variables)

@@ -32,7 +32,8 @@ def marked(nbytes):
 
 def calls(comm):
     """Make every kind of call, with bytes that a capture would recognize, and check the results."""
-    right, left = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
+    right = (comm.rank + 1) % comm.size
+    left = (comm.rank - 1) % comm.size
     for n in (1, 1000, 700_001):
         for algorithm in ("auto", "ring", "halving_doubling", "hierarchical"):
             x = (np.arange(n) % 61 * (comm.rank + 1)).astype(np.float16 if n == 1000 else np.float32)
@@ -138,7 +139,8 @@ def torch_calls():
 
     dist.init_process_group("hpcai")
     assert hpcai.init().transport.route is not None
-    rank, model = dist.get_rank(), torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(300, 300))
+    rank = dist.get_rank()
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(300, 300))
     model(torch.full((1, 300), rank + 1.0)).sum().backward()
     assert (model.module.weight.grad == 1.5).all()
     x = torch.full((50_000,), float(rank))
@@ -161,7 +163,8 @@ def torch_channel_first(channel, second, folder):
 
     if second == "request":
         importlib.import_module("hpcai.torch")
-    rank, store = launch().rank, f"file://{folder}/store"
+    rank = launch().rank
+    store = f"file://{folder}/store"
     if channel == "rpc":
         options = dist.rpc.TensorPipeRpcBackendOptions(init_method=store)
         dist.rpc.init_rpc(f"worker{rank}", rank=rank, world_size=2, rpc_backend_options=options)
@@ -206,7 +209,8 @@ def capture(folder):
         link.setsockopt(socket.SOL_SOCKET, 33, 1 << 28)  # SO_RCVBUFFORCE
         link.bind(("eth0", 0))
         link.settimeout(0.2)
-        frames, ended = [], threading.Event()
+        frames = []
+        ended = threading.Event()
 
         def record():
             while True:

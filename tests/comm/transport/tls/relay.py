@@ -19,7 +19,9 @@ def split_records(stream):
 
 def struck(records, at, strike, rng):
     """Return the bytes of these records with one fault at record `at`, which is neither the first nor the last."""
-    before, record, after = records[:at], records[at], records[at + 1 :]
+    before = records[:at]
+    record = records[at]
+    after = records[at + 1 :]
     if strike == "changed":
         changed = bytearray(record)
         changed[rng.randrange(5 if rng.random() < 0.2 else len(record))] ^= 1 << rng.randrange(8)
@@ -30,7 +32,8 @@ def struck(records, at, strike, rng):
     elif strike == "replayed":
         middle = [rng.choice(before), record]
     else:
-        middle, after = [after[0], record], after[1:]
+        middle = [after[0], record]
+        after = after[1:]
     return b"".join([*before, *middle, *after])
 
 
@@ -38,8 +41,12 @@ class Relay:
     """Passes one connection on to a port. While `held` is a bytearray, it keeps the dialling side's bytes there instead."""
 
     def __init__(self, port):
-        self.listener, self.target, self.held, self.ends = socket.create_server(("127.0.0.1", 0)), port, None, []
-        self.port, self.seen = self.listener.getsockname()[1], bytearray()
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.target = port
+        self.held = None
+        self.ends = []
+        self.port = self.listener.getsockname()[1]
+        self.seen = bytearray()
 
     def pump(self, wait_s=0.0):
         for ready in select.select(self.ends or [self.listener], [], [], wait_s)[0]:

@@ -20,7 +20,8 @@ from tests.comm.transport.tls.relay import STRIKES, Relay, split_records, struck
 
 pytest.importorskip("cryptography")
 
-CONTEXT, OTHER = b"c" * 16, b"o" * 16
+CONTEXT = b"c" * 16
+OTHER = b"o" * 16
 SIZES = (0, 1, 100, 16_343, 16_344, 16_345, 65_536, 65_537, 700_001)
 
 
@@ -68,12 +69,15 @@ def until(condition, *polled):
 def test_messages_keep_their_order_whenever_receives_are_posted(seed, renewal_bytes, monkeypatch):
     monkeypatch.setattr(connections, "RENEWAL_BYTES", renewal_bytes)
     issued(0), issued(1)
-    named, peer_name = [], identity.peer_name
+    named = []
+    peer_name = identity.peer_name
     monkeypatch.setattr(identity, "peer_name", lambda tls: named.append(tls.version()) or peer_name(tls))
     rng = random.Random(seed)
     messages = [(rng.randrange(3), rng.randbytes(rng.choice(SIZES))) for _ in range(40)]
     with networks() as (a, b):
-        sends, receives, to_post = [], [], sorted(messages, key=lambda message: message[0])
+        sends = []
+        receives = []
+        to_post = sorted(messages, key=lambda message: message[0])
         while len(sends) < 40 or len(receives) < 40:
             if rng.random() < 0.5 and len(sends) < 40:
                 sends.append(send(a, b, *messages[len(sends)][::-1]))
@@ -91,7 +95,8 @@ def test_messages_keep_their_order_whenever_receives_are_posted(seed, renewal_by
 
 def test_a_long_send_waits_for_its_receive_and_a_short_send_does_not():
     with networks() as (a, b):
-        long, short = send(a, b, bytes(65_537)), send(a, b, b"short", 1)
+        long = send(a, b, bytes(65_537))
+        short = send(a, b, b"short", 1)
         parcel, _ = receive(b, a, 5, 1)
         until(lambda: parcel.complete and short.complete, a, b)
         assert not long.complete
@@ -146,7 +151,8 @@ def test_a_stranger_delivers_nothing_and_ends_nothing(stranger):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if stranger == "TLS 1.2":
         context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     with networks() as (a, b):
         parcel, memory = receive(b, None, 4)
         with (
@@ -195,7 +201,8 @@ def tampered(strike, rng):
         until(lambda: first.complete, a, relay, b)
         contents = [rng.randbytes(rng.choice([0, 8, 300, 20_000])) for _ in range(4)]
         owners = [i for i, content in enumerate(contents) for _ in range(1 + (len(content) > 16_000))]  # of each record
-        relay.held, records = bytearray(), []
+        relay.held = bytearray()
+        records = []
         receives = [receive(b, a, len(content)) for content in contents]
         for content in contents:
             send(a, b, content)
